@@ -4,6 +4,7 @@ import java.time.Instant;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.BooleanSupplier;
 import java.util.function.Function;
 
 /**
@@ -46,11 +47,7 @@ public final class Attempt<T> extends AttemptLease implements AutoCloseable {
      *     run is then recorded as failed.
      */
     public void done(T result) {
-        try {
-            store(encodeOrFail(result));
-        } finally {
-            close();
-        }
+        recordDone(result);
     }
 
     /** Records that this attempt had no effect, which restores the key's previous state. */
@@ -92,25 +89,31 @@ public final class Attempt<T> extends AttemptLease implements AutoCloseable {
         }
 
         try {
-            done(result);
+            return recordDone(result).returned(result);
         } catch (LockLostException lost) {
             // The work ran, so the caller must not treat the error as retryable.
             throw new WorkInterruptedException(hold, lost.reason(), result, null);
         }
-        return result;
+    }
+
+    private Json.Encoded recordDone(T result) {
+        try {
+            Json.Encoded encoded = encodeOrFail(result);
+            store(encoded);
+            return encoded;
+        } finally {
+            close();
+        }
     }
 
     /** Marks the attempt as interrupted if the work returns after it was told to stop. */
     private <E extends Exception> T callNotingStop(OnceWork<T, E> work)
             throws E, InterruptedException {
-        int firedBefore = InterruptScope.firedScopes();
+        BooleanSupplier wasStopped = InterruptScope.watchForStop();
         T result = work.call(new AttemptLease(hold, scheduledAt().orElse(null), earlierAttempts()));
 
-        // The loss of an outer lock is known even if the work has cleared the interrupt flag.
-        boolean wasStopped =
-            Thread.currentThread().isInterrupted() || InterruptScope.firedScopes() > firedBefore;
         // The scope reports the loss of the job's own lock.
-        if (wasStopped && hold.session.loss(hold) == null) {
+        if (wasStopped.getAsBoolean() && hold.session.loss(hold) == null) {
             markInterrupted();
         }
         return result;

@@ -8,7 +8,9 @@ import com.fasterxml.jackson.annotation.JsonIgnoreProperties;
 import com.fasterxml.jackson.annotation.JsonIgnoreType;
 import com.fasterxml.jackson.annotation.JsonIncludeProperties;
 import com.fasterxml.jackson.annotation.JsonSubTypes;
+import java.io.Serializable;
 import java.lang.annotation.Annotation;
+import java.lang.invoke.MethodType;
 import java.lang.reflect.Field;
 import java.lang.reflect.Modifier;
 import java.lang.reflect.Type;
@@ -19,7 +21,6 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
-import java.util.function.Function;
 import java.util.function.Predicate;
 import java.util.stream.Stream;
 
@@ -29,38 +30,63 @@ final class DroppedFields {
     private static final int VARIANTS_MAX = 32;
     private static final List<Class<? extends Annotation>> DECLARATIONS = List.of(JsonIgnore.class,
         JsonBackReference.class, JacksonInject.class, JsonAnyGetter.class);
+    /** The mapper chooses the class of such a value from its JSON. */
+    private static final Set<Class<?>> UNTYPED =
+        Set.of(Object.class, Number.class, Serializable.class);
+
+    /** Describes how one mapper treats types. */
+    interface Shapes {
+        Shape describe(Type type);
+
+        /** Whether the type or its elements are abstract, and the mapper knows no class to read. */
+        boolean isUnreadable(Type type);
+    }
 
     /**
      * How a mapper treats a type.
      *
+     * @param classes the type's class, and those of its properties with a custom serializer
      * @param bean the class if it is encoded property by property, and otherwise null
      * @param properties the properties that the encoding preserves
      * @param ignored the properties that the application has excluded
      * @param parts the types of the nested values that have no custom serializer
      */
-    record Shape(Class<?> bean, List<Property> properties, Set<String> ignored, List<Type> parts) {
-        static Shape of(List<Type> parts) {
-            return new Shape(null, List.of(), Set.of(), parts);
+    record Shape(List<Class<?>> classes, Class<?> bean, List<Property> properties,
+            Set<String> ignored, List<Type> parts) {
+        static Shape of(Class<?> type, List<Type> parts) {
+            return new Shape(List.of(type), null, List.of(), Set.of(), parts);
         }
     }
 
     /** {@code name} is the Java name, before any renaming. */
     record Property(String name, Class<?> type, boolean isSettable) { }
 
-    private final Function<Type, Shape> shapes;
+    /**
+     * The outcome of a search.
+     *
+     * @param dropped the qualified names of the dropped fields
+     * @param classes the classes that the type declares at any depth
+     */
+    record Findings(List<String> dropped, Set<Class<?>> classes) {
+        boolean hasUntypedPart() {
+            return UNTYPED.stream().anyMatch(classes::contains);
+        }
+    }
+
+    private final Shapes shapes;
     private final Set<Type> visited = new HashSet<>();
     private final Map<Class<?>, Integer> variants = new HashMap<>();
+    private final Set<Class<?>> classes = new HashSet<>();
     private final List<String> found = new ArrayList<>();
 
-    private DroppedFields(Function<Type, Shape> shapes) {
+    private DroppedFields(Shapes shapes) {
         this.shapes = shapes;
     }
 
-    /** Returns the qualified names of the dropped fields. */
-    static List<String> of(Type type, Function<Type, Shape> shapes) {
+    static Findings of(Type type, Shapes shapes) {
         DroppedFields search = new DroppedFields(shapes);
         search.visit(type);
-        return search.found.stream().distinct().toList();
+        return new Findings(search.found.stream().distinct().toList(), search.classes);
     }
 
     private void visit(Type type) {
@@ -68,7 +94,8 @@ final class DroppedFields {
             return;
         }
 
-        Shape shape = shapes.apply(type);
+        Shape shape = shapes.describe(type);
+        classes.addAll(shape.classes());
         Class<?> bean = shape.bean();
         if (bean != null) {
             if (variants.merge(bean, 1, Integer::sum) > VARIANTS_MAX) {
@@ -84,20 +111,29 @@ final class DroppedFields {
     }
 
     /**
-     * Matches each field with a property. Accessors need not be named after their field, as with
-     * {@code isPaid} and the property {@code paid}, so a property without a field of its own stands
-     * for one other field. A mere getter must have that field's type, because it may be derived.
+     * Matches each field with a property. Jackson links the two only if their names agree, and does
+     * not show which field an accessor uses, as with {@code isPaid} and the property {@code paid}.
+     * A property without a field of its own therefore stands for one other field. A mere getter
+     * must be able to return that field, because it may be derived.
      */
     private void compare(Shape shape) {
         List<Property> unmatched = new ArrayList<>(shape.properties());
         List<Field> fields = new ArrayList<>(fieldsOf(shape.bean()));
         fields.removeIf(field -> take(unmatched, it -> it.name().equals(field.getName())));
         fields.removeIf(field -> isExcluded(field, shape));
-        fields.removeIf(field -> take(unmatched, it -> isNamedAfter(field, it.name())));
+
+        List<String> names = fields.stream()
+            .map(it -> it.getDeclaringClass().getName() + "." + it.getName()).toList();
         fields.removeIf(field -> take(unmatched, it -> it.type() == field.getType()));
+        fields.removeIf(field ->
+            take(unmatched, it -> boxed(it.type()).isAssignableFrom(boxed(field.getType()))));
         fields.removeIf(field -> take(unmatched, Property::isSettable));
 
-        fields.forEach(it -> found.add(it.getDeclaringClass().getName() + "." + it.getName()));
+        if (fields.size() == names.size()) {
+            found.addAll(names);
+        } else if (!fields.isEmpty()) {
+            found.add(fields.size() + " of " + names);
+        }
     }
 
     private static boolean take(List<Property> properties, Predicate<Property> condition) {
@@ -105,9 +141,8 @@ final class DroppedFields {
             .orElse(false);
     }
 
-    private static boolean isNamedAfter(Field field, String property) {
-        return Stream.of("", "is", "m", "_")
-            .anyMatch(prefix -> field.getName().equalsIgnoreCase(prefix + property));
+    private static Class<?> boxed(Class<?> type) {
+        return MethodType.methodType(type).wrap().returnType();
     }
 
     /** Omits the fields that compilers generate. */
@@ -123,7 +158,7 @@ final class DroppedFields {
         return Modifier.isTransient(field.getModifiers())
             || DECLARATIONS.stream().anyMatch(field::isAnnotationPresent)
             || field.getType().isAnnotationPresent(JsonIgnoreType.class)
-            || shape.ignored().stream().anyMatch(name -> isNamedAfter(field, name))
+            || shape.ignored().contains(field.getName())
             || ignored != null && List.of(ignored.value()).contains(field.getName())
             || shape.bean().isAnnotationPresent(JsonIncludeProperties.class);
     }

@@ -54,6 +54,8 @@ final class Hold implements Response {
     volatile Thread lossSeenBy;
     /** Whether any thread may know of a loss, through a check or a listener. */
     volatile boolean isLossObservable;
+    /** Whether a check or a future has told the application of a revocation. */
+    volatile boolean isRevocationSeen;
     /** Whether this is the lock of a run-once job. */
     volatile boolean isOnce;
     /** See {@link AttemptLease#markInterrupted}. */

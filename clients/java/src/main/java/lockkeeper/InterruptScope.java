@@ -1,8 +1,11 @@
 package lockkeeper;
 
+import java.util.ArrayList;
+import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.locks.ReentrantLock;
+import java.util.function.BooleanSupplier;
 
 /**
  * Runs work on the calling thread, and interrupts that thread if the lock is lost. The scope clears
@@ -16,7 +19,8 @@ final class InterruptScope implements Hold.Watcher {
     private static final class Worker {
         private final Thread thread = Thread.currentThread();
         private final ReentrantLock lock = new ReentrantLock();
-        private int depth;
+        /** The open scopes. Only the thread itself uses this list. */
+        private final List<InterruptScope> scopes = new ArrayList<>(2);
         private volatile int firedScopes;
         private volatile boolean hasOutsideInterrupt;
         /** Whether a wait in the client may have cleared the flag of an outside interrupt. */
@@ -60,7 +64,7 @@ final class InterruptScope implements Hold.Watcher {
         this.hold = hold;
         this.isLeader = isLeader;
         worker = Objects.requireNonNullElseGet(WORKERS.get(), Worker::new);
-        worker.depth++;
+        worker.scopes.add(this);
         WORKERS.set(worker);
     }
 
@@ -101,10 +105,19 @@ final class InterruptScope implements Hold.Watcher {
         hold.session.endWork(this);
     }
 
-    /** Returns how many of the current thread's open scopes have interrupted it. */
-    static int firedScopes() {
-        Worker worker = WORKERS.get();
-        return worker == null ? 0 : worker.firedScopes;
+    /**
+     * Returns a test for whether the current thread has been told to stop since this call. Only
+     * the flag shows an outside interrupt. The client's own signals count even if the work has
+     * cleared the flag, or has seen them before their interrupt.
+     */
+    static BooleanSupplier watchForStop() {
+        Worker worker = Objects.requireNonNullElseGet(WORKERS.get(), Worker::new);
+        int firedBefore = worker.firedScopes;
+        List<InterruptScope> running =
+            worker.scopes.stream().filter(it -> !it.isStopped()).toList();
+
+        return () -> worker.thread.isInterrupted() || worker.firedScopes > firedBefore
+            || running.stream().anyMatch(it -> !it.hasEnded && it.isStopped());
     }
 
     /**
@@ -149,6 +162,10 @@ final class InterruptScope implements Hold.Watcher {
         } finally {
             worker.lock.unlock();
         }
+    }
+
+    private boolean isStopped() {
+        return hasFired || hold.isRevocationSeen || hold.session.loss(hold) != null;
     }
 
     /** After a suspected pause, work must not start until a heartbeat is confirmed. */
@@ -217,7 +234,8 @@ final class InterruptScope implements Hold.Watcher {
         } finally {
             worker.lock.unlock();
         }
-        if (--worker.depth == 0) {
+        worker.scopes.remove(this);
+        if (worker.scopes.isEmpty()) {
             WORKERS.remove();
         }
     }

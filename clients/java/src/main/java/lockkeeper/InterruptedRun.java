@@ -48,12 +48,7 @@ public final class InterruptedRun<T> extends Lease implements AutoCloseable {
      * @throws NoResultException if the result cannot be stored. The run then stays unresolved.
      */
     public void done(T result) throws InterruptedException {
-        Json.Encoded encoded = encoder.apply(result);
-        if (encoded.error() != null) {
-            throw encoded.error();
-        }
-        // With REPEAT, the earlier attempts stay unresolved until the result is stored.
-        begin(OnceJob.Again.REPEAT).store(encoded);
+        recordDone(result);
     }
 
     /** Records that the earlier attempts had no effect, so that the next caller runs the job. */
@@ -74,6 +69,17 @@ public final class InterruptedRun<T> extends Lease implements AutoCloseable {
 
     Interruption interruption() {
         return interruption;
+    }
+
+    Json.Encoded recordDone(T result) throws InterruptedException {
+        Json.Encoded encoded = encoder.apply(result);
+        if (encoded.error() != null) {
+            throw encoded.error();
+        }
+
+        // With REPEAT, the earlier attempts stay unresolved until the result is stored.
+        begin(OnceJob.Again.REPEAT).store(encoded);
+        return encoded;
     }
 
     private Attempt<T> begin(OnceJob.Again again) throws InterruptedException {

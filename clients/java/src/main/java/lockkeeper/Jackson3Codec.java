@@ -1,8 +1,8 @@
 package lockkeeper;
 
 import java.lang.reflect.Type;
-import java.util.List;
 import java.util.Objects;
+import java.util.Set;
 import tools.jackson.databind.DeserializationFeature;
 import tools.jackson.databind.JavaType;
 import tools.jackson.databind.ObjectMapper;
@@ -36,9 +36,11 @@ public final class Jackson3Codec implements ResultCodec {
             .without(DeserializationFeature.ACCEPT_FLOAT_AS_INT).readValue(json);
     }
 
-    @Override
-    public List<String> droppedFields(Type type) {
-        return type == String.class ? List.of()
-            : DroppedFields.of(type, Jackson3Shapes.of(mapper)::describe);
+    DroppedFields.Shapes shapes(boolean isReadBack) {
+        return Jackson3Shapes.of(mapper, isReadBack);
+    }
+
+    Set<Class<?>> classesIn(Object value) {
+        return Jackson3Shapes.classesIn(mapper, value);
     }
 }

@@ -12,10 +12,12 @@ import com.fasterxml.jackson.databind.ObjectWriter;
 import com.fasterxml.jackson.databind.deser.DeserializationProblemHandler;
 import java.io.IOException;
 import java.lang.reflect.Type;
-import java.util.List;
+import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.function.Function;
+import java.util.function.Supplier;
+import lockkeeper.DroppedFields.Findings;
+import lockkeeper.DroppedFields.Shapes;
 
 /** Encodes the inputs and results of run-once jobs. Jackson is loaded only when they are used. */
 final class Json {
@@ -25,9 +27,10 @@ final class Json {
     private final ObjectMapper custom;
     /** The codec that the user supplied for results, or null. */
     private final ResultCodec codec;
-    /** The types that are known to lose no field. */
-    private final Set<Type> inputTypes = ConcurrentHashMap.newKeySet();
-    private final Set<Type> resultTypes = ConcurrentHashMap.newKeySet();
+    /** The findings for inputs, for declared result types, and for the classes in results. */
+    private final Map<Type, Findings> inputTypes = new ConcurrentHashMap<>();
+    private final Map<Type, Findings> resultTypes = new ConcurrentHashMap<>();
+    private final Map<Type, Findings> resultClasses = new ConcurrentHashMap<>();
 
     Json(ObjectMapper custom, ResultCodec codec) {
         this.custom = custom;
@@ -79,36 +82,79 @@ final class Json {
     /** Throws {@link ConfigException} if a replay would differ from the first call's result. */
     void checkResultType(String key, Type type) {
         DeferredWork.checkType(key, type);
-        if (type != Void.class) {
-            requireAllFields("a replay of job " + key, type, resultTypes,
-                it -> codec != null ? codec.droppedFields(it)
-                    : DroppedFields.of(it, new Jackson2Shapes(mapper(), true)::describe));
-        }
-    }
-
-    private void checkInputType(Class<?> type) {
-        requireAllFields("the input's hash", type, inputTypes,
-            it -> DroppedFields.of(it, new Jackson2Shapes(mapper(), false)::describe));
-    }
-
-    private static void requireAllFields(String use, Type type, Set<Type> accepted,
-            Function<Type, List<String>> droppedFields) {
-        if (accepted.contains(type)) {
+        if (!isInspected(type) || resultTypes.containsKey(type)) {
             return;
         }
 
-        List<String> dropped = droppedFields.apply(type);
-        if (!dropped.isEmpty()) {
-            throw new ConfigException(use + " would omit fields that JSON does not preserve: "
-                + String.join(", ", dropped) + "; use a record, or getters with setters or a "
-                + "@JsonCreator, or a custom serializer; to omit a field on purpose, mark it "
-                + "transient or @JsonIgnore");
+        Shapes shapes = resultShapes(true);
+        Findings findings = DroppedFields.of(type, shapes);
+        requireAllFields("a replay of job " + key, findings);
+        if (shapes.isUnreadable(type)) {
+            throw new ConfigException("a replay of job " + key + " could not read a result of type "
+                + type.getTypeName() + ", because JSON does not name the class of an abstract "
+                + "value; declare a concrete type, or add @JsonTypeInfo or a custom deserializer");
         }
-        accepted.add(type);
+        resultTypes.put(type, findings);
     }
 
-    /** If the result cannot be stored, {@code bytes} is empty and {@code error} is set. */
-    record Encoded(byte[] bytes, NoResultException error) { }
+    private void checkInputType(Class<?> type) {
+        requireAllFields("the input's hash", inputTypes.computeIfAbsent(type,
+            it -> DroppedFields.of(it, new Jackson2Shapes(mapper(), false))));
+    }
+
+    /**
+     * Checks the objects in a result whose classes its type does not declare. Returns whether the
+     * type determines all classes, so that a replay has the same ones.
+     */
+    private boolean checkResultClasses(Object result, Type type) {
+        Findings declared = resultTypes.get(type);
+        if (declared == null) {
+            return true;
+        }
+
+        Set<Class<?>> others = codec instanceof Jackson3Codec jackson3 ? jackson3.classesIn(result)
+            : Jackson2Shapes.classesIn(mapper(), result);
+        others.removeAll(declared.classes());
+        others.removeIf(Map.class::isAssignableFrom);
+        for (Class<?> other : others) {
+            requireAllFields("a replay", resultClasses.computeIfAbsent(other,
+                it -> DroppedFields.of(it, resultShapes(false))));
+        }
+        return others.isEmpty() && !declared.hasUntypedPart();
+    }
+
+    /** The application's own codec is trusted. */
+    private boolean isInspected(Type type) {
+        return type != Void.class && type != String.class
+            && (codec == null || codec instanceof Jackson3Codec);
+    }
+
+    private Shapes resultShapes(boolean isReadBack) {
+        return codec instanceof Jackson3Codec jackson3 ? jackson3.shapes(isReadBack)
+            : new Jackson2Shapes(mapper(), isReadBack);
+    }
+
+    private static void requireAllFields(String use, Findings findings) {
+        if (!findings.dropped().isEmpty()) {
+            throw new ConfigException(use + " would omit fields that JSON does not preserve: "
+                + String.join(", ", findings.dropped()) + "; use a record, or getters with setters "
+                + "or a @JsonCreator, or a custom serializer; to omit a field on purpose, mark it "
+                + "transient or @JsonIgnore");
+        }
+    }
+
+    /**
+     * If the result cannot be stored, {@code bytes} is empty and {@code error} is set.
+     *
+     * @param replay decodes the bytes if a replay may have other classes, and is otherwise null
+     */
+    record Encoded(byte[] bytes, NoResultException error, Supplier<Object> replay) {
+        /** Returns the value for the first caller, which must equal that of later callers. */
+        @SuppressWarnings("unchecked")
+        <T> T returned(T result) {
+            return replay == null ? result : (T) replay.get();
+        }
+    }
 
     /** Throws {@link ConfigException} if the result shows that the work has not completed. */
     Encoded encode(String key, Object result, Type type) {
@@ -129,11 +175,19 @@ final class Json {
             return unstorable(key, "the result has " + bytes.length
                 + " bytes, but the limit is " + RESULT_BYTES_MAX, null);
         }
-        return new Encoded(bytes, null);
+
+        try {
+            boolean isExact = checkResultClasses(result, type);
+            return new Encoded(bytes, null, isExact ? null : () -> decode(key, bytes, type));
+        } catch (ConfigException dropped) {
+            return unstorable(key, dropped.getMessage(), null);
+        } catch (Throwable error) {
+            return unstorable(key, "it cannot be serialized as JSON", error);
+        }
     }
 
     private static Encoded unstorable(String key, String why, Throwable cause) {
-        return new Encoded(new byte[0], new NoResultException(key, why, cause));
+        return new Encoded(new byte[0], new NoResultException(key, why, cause), null);
     }
 
     @SuppressWarnings("unchecked")

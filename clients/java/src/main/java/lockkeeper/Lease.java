@@ -71,7 +71,7 @@ public class Lease {
 
     /** Returns whether an operator has revoked the lock. See {@link #revoked}. */
     public final boolean isRevoked() {
-        return status().isRevoked();
+        return reportRevocation(status());
     }
 
     /** Returns how long the lock stays held without further renewals, or zero if it is lost. */
@@ -128,7 +128,7 @@ public class Lease {
      * locks of this client are lost within one TTL.
      */
     public final CompletableFuture<Void> revoked() {
-        return when(status -> status.isRevoked() || status.loss() != null, status -> null);
+        return when(status -> reportRevocation(status) || status.loss() != null, status -> null);
     }
 
     @Override
@@ -141,6 +141,13 @@ public class Lease {
         Hold.Status status = hold.session.status(hold);
         hold.report(status.loss());
         return status;
+    }
+
+    private boolean reportRevocation(Hold.Status status) {
+        if (status.isRevoked()) {
+            hold.isRevocationSeen = true;
+        }
+        return status.isRevoked();
     }
 
     private <T> CompletableFuture<T> when(Predicate<Hold.Status> condition,

@@ -11,6 +11,7 @@ import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.TimeUnit;
+import java.util.function.BooleanSupplier;
 import java.util.function.Consumer;
 import java.util.function.Function;
 
@@ -83,8 +84,8 @@ public final class OnceRequest {
     }
 
     /**
-     * Runs the job again once 90% of {@code interval} has passed since the previous run was
-     * requested. An earlier call returns the latest result. The range is 1 s to 400 days.
+     * Runs the job once per {@code interval}, which is from 1 s to 400 days. A run may be early by
+     * 10%, and then counts for its due time. An earlier call returns the latest result.
      */
     public OnceRequest every(Duration interval) {
         return new OnceRequest(this, next -> next.everyMs = millis(interval));
@@ -180,7 +181,10 @@ public final class OnceRequest {
      * Returns the stored result, or runs {@code work} as in {@link HeldLock#call} and stores its
      * result as JSON of at most 32 KiB. If the work throws, the run is recorded as failed, and the
      * key is interrupted. Work that returns with its thread's interrupt flag set may have stopped
-     * early, so it also leaves the key interrupted.
+     * early, so it also leaves the key interrupted. So does work that has seen a revocation.
+     *
+     * <p>If {@code type} does not determine the result's classes, as with {@code Object}, the first
+     * caller also receives the decoded result.
      *
      * @throws OnceInterruptedException if the outcome of an earlier run is unknown, or the work
      *     returned after it was told to stop
@@ -480,17 +484,17 @@ public final class OnceRequest {
             if (resolver == null) {
                 throw new OnceInterruptedException(run.interruption());
             }
+            BooleanSupplier wasStopped = InterruptScope.watchForStop();
             Optional<T> found = InterruptScope.<Optional<T>, E>call(run.hold, false,
                 lease -> resolver.resolve(run.interruption()));
             if (found.isEmpty()) {
                 // A lookup that was cut short does not prove that the work is still to be done.
-                if (Thread.interrupted()) {
+                if (Thread.interrupted() || wasStopped.getAsBoolean()) {
                     throw new InterruptedException();
                 }
                 return run.again().complete(work);
             }
-            run.done(found.get());
-            return found.get();
+            return run.recordDone(found.get()).returned(found.get());
         }
     }
 

@@ -2,7 +2,6 @@ package lockkeeper;
 
 import java.io.IOException;
 import java.lang.reflect.Type;
-import java.util.List;
 
 /** Converts the results of run-once jobs to and from UTF-8 JSON. It must be thread-safe. */
 public interface ResultCodec {
@@ -11,9 +10,4 @@ public interface ResultCodec {
 
     /** Decodes a stored result. */
     Object decode(byte[] json, Type type) throws IOException;
-
-    /** Returns the fields of {@code type} that a replay would lose. Such a job does not start. */
-    default List<String> droppedFields(Type type) {
-        return List.of();
-    }
 }

@@ -2,6 +2,7 @@ package lockkeeper;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertSame;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 import static org.junit.jupiter.api.Assertions.fail;
@@ -27,6 +28,8 @@ import java.time.Instant;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
+import java.util.Set;
 import java.util.TreeMap;
 import java.util.UUID;
 import java.util.concurrent.TimeUnit;
@@ -200,6 +203,130 @@ class DroppedFieldsTest extends ServerFixture {
         }
     }
 
+    interface Payment { }
+
+    record Paid(long cents) implements Payment { }
+
+    @JsonTypeInfo(use = JsonTypeInfo.Id.CLASS)
+    interface Typed { }
+
+    record Wrapping(Hidden charge) implements Typed { }
+
+    record Whole(long cents) implements Typed { }
+
+    static class Base {
+        public int id = 41;
+    }
+
+    static class Extended extends Base {
+        public long cents = 1999;
+    }
+
+    static class WithSecret {
+        public Map<String, List<Paid>> lines = Map.of("a", List.of(new Paid(1)));
+        public transient String password = "shown once";
+    }
+
+    /** No field is named after its getter. */
+    static class Prefixed {
+        private final ArrayList<String> theItems = new ArrayList<>();
+        private final boolean isPaid = true;
+
+        public List<String> getItems() {
+            return theItems;
+        }
+
+        public Boolean getPaid() {
+            return isPaid;
+        }
+    }
+
+    static class Ambiguous extends Prefixed {
+        private boolean hasCents;
+    }
+
+    @ParameterizedTest
+    @ValueSource(ints = {2, 3})
+    void anUntypedResultIsReturnedAsItReplays(int jackson) throws Exception {
+        List<Object> values =
+            List.of(5L, new Paid(5), Instant.EPOCH, Set.of(new BigDecimal("1.10")));
+
+        try (Lockkeeper own = connect(jackson)) {
+            for (Object value : values) {
+                assertFirstEqualsReplay(own, new TypeReference<Object>() { }, value);
+                assertFirstEqualsReplay(own, new TypeReference<Box<?>>() { }, new Box<>(value));
+                assertFirstEqualsReplay(own, new TypeReference<Map<String, List<Object>>>() { },
+                    Map.of("a", List.of(value)));
+            }
+            assertFirstEqualsReplay(own, new TypeReference<Number>() { }, 5L);
+            assertFirstEqualsReplay(own, new TypeReference<List<Typed>>() { },
+                List.of(new Whole(5)));
+
+            own.once(name).begin(Object.class).close();
+            assertEquals(5, own.once(name).run(Object.class, lease -> 0, run -> Optional.of(5L)));
+        }
+    }
+
+    @Test
+    void aSubclassIsReturnedAsItReplays() throws Exception {
+        try (Lockkeeper own = connect(3)) {
+            assertEquals(Base.class,
+                own.once(name).run(Base.class, lease -> new Extended()).getClass());
+        }
+        assertThrows(NoResultException.class,
+            () -> client.once(name + "/strict").run(Base.class, lease -> new Extended()));
+    }
+
+    @ParameterizedTest
+    @ValueSource(ints = {2, 3})
+    void aResultOfItsDeclaredTypeIsReturnedItself(int jackson) throws Exception {
+        WithSecret result = new WithSecret();
+        try (Lockkeeper own = connect(jackson)) {
+            assertSame(result, own.once(name).run(WithSecret.class, lease -> result));
+        }
+    }
+
+    @ParameterizedTest
+    @ValueSource(ints = {2, 3})
+    void aFieldThatOnlyTheValueShowsIsReported(int jackson) throws Exception {
+        Map<Object, Class<?>> types = Map.of(new Hidden(), Object.class,
+            List.of(Map.of("a", new Hidden())), List.class,
+            new Wrapping(new Hidden()), Typed.class);
+
+        try (Lockkeeper own = connect(jackson)) {
+            types.forEach((value, type) -> {
+                assertRefused(type,
+                    assertThrows(NoResultException.class, () -> assertReplayed(own, type, value)));
+                assertThrows(NoResultException.class,
+                    () -> own.once(name + "/" + type.getSimpleName()).begin(type));
+            });
+        }
+    }
+
+    @ParameterizedTest
+    @ValueSource(ints = {2, 3})
+    void anAbstractTypeThatCannotBeReadIsRefusedBeforeTheWork(int jackson) throws Exception {
+        List<TypeReference<?>> types = List.of(new TypeReference<Payment>() { },
+            new TypeReference<Map<String, List<Payment[]>>>() { });
+
+        try (Lockkeeper own = connect(jackson)) {
+            for (TypeReference<?> type : types) {
+                var error = assertThrows(ConfigException.class, () -> own.once(name).begin(type));
+                assertTrue(error.getMessage().contains("@JsonTypeInfo"), error.getMessage());
+            }
+            assertTrue(own.once(name).key().record().isEmpty());
+        }
+    }
+
+    @Test
+    void accessorsNeedNotBeNamedAfterTheirFields() {
+        client.once(name).input(new Prefixed());
+
+        String message = assertThrows(ConfigException.class,
+            () -> client.once(name).input(new Ambiguous())).getMessage();
+        assertTrue(message.matches(".*1 of .*hasCents.*isPaid.*"), message);
+    }
+
     @ParameterizedTest
     @ValueSource(ints = {2, 3})
     void aResultTypeThatLosesAFieldIsRefusedBeforeTheWork(int jackson) throws Exception {
@@ -303,7 +430,13 @@ class DroppedFieldsTest extends ServerFixture {
         assertEquals(value.toString(), job.run(type, lease -> fail("ran")).toString());
     }
 
-    private static void assertRefused(Object subject, ConfigException error) {
+    private static <T> void assertFirstEqualsReplay(Lockkeeper own, TypeReference<T> type, T value)
+            throws Exception {
+        OnceRequest job = own.once("replay/" + UUID.randomUUID());
+        assertEquals(job.run(type, lease -> value), job.run(type, lease -> fail("ran")));
+    }
+
+    private static void assertRefused(Object subject, LockkeeperException error) {
         for (String part : List.of(".cents", "transient", "@JsonIgnore", "custom serializer")) {
             assertTrue(error.getMessage().contains(part), subject + ": " + error.getMessage());
         }

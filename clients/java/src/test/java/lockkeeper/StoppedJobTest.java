@@ -1,7 +1,9 @@
 package lockkeeper;
 
+import static org.junit.jupiter.api.Assertions.assertDoesNotThrow;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertNotEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -14,9 +16,11 @@ import java.util.concurrent.FutureTask;
 import java.util.concurrent.locks.LockSupport;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.function.Executable;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.Arguments;
 import org.junit.jupiter.params.provider.MethodSource;
+import org.junit.jupiter.params.provider.ValueSource;
 
 /** Work that returns after it was told to stop is interrupted. */
 class StoppedJobTest extends ServerFixture {
@@ -75,6 +79,80 @@ class StoppedJobTest extends ServerFixture {
 
         assertEquals(OnceRecord.State.INTERRUPTED, stateAfterRelease());
         assertFalse(other.once(name + "/cleanup").run(lease -> { }));
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"loss", "hold limit", "close"})
+    void workThatClearsTheClientsInterruptIsInterrupted(String cause) throws Exception {
+        Lockkeeper own = cause.equals("close")
+            ? Lockkeeper.builder().url(server.url()).ttl(SHORT_TTL).connect() : client;
+        OnceRequest job = cause.equals("hold limit")
+            ? own.once(name).maxHold(Duration.ofSeconds(1)) : own.once(name);
+
+        assertThrows(WorkInterruptedException.class, () -> job.run(lease -> {
+            if (cause.equals("loss")) {
+                forceInBackground(lease);
+            } else if (cause.equals("close")) {
+                inThread(own::close);
+            }
+            assertThrows(InterruptedException.class, ServerFixture::blockUntilInterrupted);
+        }));
+        assertNotEquals(OnceRecord.State.COMPLETED, stateAfterRelease());
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"check", "future", "outer lock", "unseen"})
+    void workThatReturnsAfterItHasSeenARevocationIsInterrupted(String watch) throws Exception {
+        try (HeldLock outer = client.lock(name + "/outer").acquire()) {
+            Executable call = () -> outer.run(lock -> client.once(name).run(lease -> {
+                Lease revoked = watch.equals("outer lock") ? lock : lease;
+                // The command waits for the release.
+                Task.mixed(0, () -> {
+                    server.revoke(revoked);
+                    return null;
+                });
+                switch (watch) {
+                    case "future" -> revoked.revoked().get();
+                    case "unseen" -> TestServer.await(() -> revoked.hold.grant.isRevoked);
+                    default -> TestServer.await(revoked::isRevoked);
+                }
+            }));
+
+            if (watch.equals("unseen")) {
+                assertDoesNotThrow(call);
+            } else {
+                assertThrows(OnceInterruptedException.class, call);
+            }
+        }
+
+        assertEquals(
+            watch.equals("unseen") ? OnceRecord.State.COMPLETED : OnceRecord.State.INTERRUPTED,
+            stateAfterRelease());
+    }
+
+    @Test
+    void workThatSeesTheLossOfAnOuterLockBeforeItsInterruptIsInterrupted() throws Exception {
+        try (HeldLock outer = client.lock(name + "/outer").acquire()) {
+            // The state changes without the notification that would send the interrupt.
+            assertThrows(WorkInterruptedException.class, () -> outer.run(
+                lock -> client.once(name).run(lease -> lock.hold.isStopped = true)));
+        }
+
+        assertEquals(OnceRecord.State.INTERRUPTED, stateAfterRelease());
+    }
+
+    @Test
+    void aResolverThatClearsTheClientsInterruptDoesNotRepeatTheWork() throws Exception {
+        client.once(name).begin(Integer.class).close();
+        HeldLock outer = client.lock(name + "/outer").acquire();
+
+        assertThrows(WorkInterruptedException.class, () -> outer.run(
+            lock -> client.once(name).run(Integer.class, lease -> 1, run -> {
+                forceInBackground(lock);
+                assertThrows(InterruptedException.class, ServerFixture::blockUntilInterrupted);
+                return Optional.empty();
+            })));
+        assertEquals(OnceRecord.State.INTERRUPTED, stateAfterRelease());
     }
 
     @Test
