@@ -84,22 +84,24 @@ async fn check_schedules(url: &str) {
     // Both kinds of retry keep the scheduled time, although they name no schedule.
     let retry = || client.once("retried");
     drop(retry().schedule(daily.clone()).started_at(ago(3)).begin::<u64>().await.unwrap());
-    let Ok(Begun::Now(attempt)) = retry().repeat_interrupted().begin::<u64>().await else {
-        panic!()
-    };
+    let begun = retry().repeat_interrupted().begin::<u64>().await;
+    let Ok(Begun::Now(attempt)) = begun else { panic!() };
     assert_eq!(attempt.scheduled_at(), daily.time_of(ago(3)).ok());
     drop(attempt);
     let Ok(Begun::Interrupted { attempt, .. }) = retry().begin::<u64>().await else { panic!() };
     assert_eq!(attempt.again().await.unwrap().scheduled_at(), daily.time_of(ago(3)).ok());
+    check_late_calls(client, &daily, ago(3)).await;
+}
 
-    // A call in the evening can only take over the interrupted run of its own day.
-    let evening = |name, days| {
+/// An evening call can only take over its own day's run. `retried` was interrupted at `midnight`.
+async fn check_late_calls(client: &Client, daily: &Schedule, midnight: SystemTime) {
+    let call = |name: &str, hours| {
         let request = client.once(name).schedule(daily.clone()).repeat_interrupted();
-        request.started_at(ago(days) + Duration::from_hours(20)).begin::<u64>()
+        request.started_at(midnight + Duration::from_hours(hours)).begin::<u64>()
     };
-    assert_eq!(code(evening("new", 3).await), RefusedCode::LateCall);
-    assert_eq!(code(evening("retried", 2).await), RefusedCode::LateCall);
-    assert!(matches!(evening("retried", 3).await, Ok(Begun::Now(_))));
+    assert_eq!(code(call("new", 20).await), RefusedCode::LateCall);
+    assert_eq!(code(call("retried", 44).await), RefusedCode::LateCall);
+    assert!(matches!(call("retried", 20).await, Ok(Begun::Now(_))));
 }
 
 #[tokio::test]
