@@ -1,8 +1,8 @@
 //! Scheduling of periodic run-once jobs.
 //!
 //! A run is due one interval after the time that the previous run counts for. It may be requested
-//! up to 10% of the interval earlier, which allows for scheduler jitter and for the 23-hour day at a
-//! daylight saving change. From [`Rules::Steady`], an early run counts for its due time, so that
+//! up to 10% of the interval earlier, which allows for scheduler jitter and for the 23-hour day at
+//! a daylight saving change. From [`Rules::Steady`], an early run counts for its due time, so that
 //! frequent calls cannot shorten the interval. Any other run counts for the time of its request.
 //!
 //! Request times come from the client's wall clock, because that clock triggers the job. A request

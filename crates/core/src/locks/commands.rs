@@ -86,7 +86,7 @@ impl StateMachine {
     }
 
     /// Handles an acquire request that changes a semaphore's total number of permits under
-    /// [`TotalRule::Latest`]. Clients that are already waiting are served first, using the new total.
+    /// [`TotalRule::Latest`]. Earlier waiters are served first, using the new total.
     fn resize(
         &mut self,
         args: &Acquire<'_>,
