@@ -79,6 +79,10 @@ const WORKER_CHECK_MAX: Duration = Duration::from_secs(1);
 /// How long a suspended supervisor can delay the command's start or the lock's release.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How to keep a process running after the command, without the lock.
+const START_DAEMON: &str = "Start a daemon with `setsid CMD > log 2>&1 &`, because nohup is not \
+                            enough for every program";
+
 /// A command to run under a lock, and the options for stopping it.
 pub(crate) struct Job<'a> {
     pub(crate) command: &'a [OsString],
@@ -603,15 +607,14 @@ impl Guardian<'_> {
             None if self.has_failed() => {
                 self.progress.note(&format!(
                     "the command failed; stopping the processes that it left running, such as \
-                     {process}. Start a daemon with nohup or setsid"
+                     {process}. {START_DAEMON}"
                 ));
                 self.begin_stop();
             }
             _ if std::mem::replace(&mut self.has_reported_wait, true) => {}
             // The user has not asked for this wait, which may never end.
             None => self.progress.warn(&format!(
-                "{waiting}. If that is a daemon, start it with nohup or setsid, or pass --wait-for \
-                 command"
+                "{waiting}. To wait for nothing, pass --wait-for command. {START_DAEMON}"
             )),
             Some(_) => self.progress.note(&waiting),
         }
