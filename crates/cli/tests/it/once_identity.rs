@@ -3,7 +3,7 @@
 use crate::home::{Finished, Home, LOCKKEEPER};
 
 /// The ways to say when a job may run again. The schedule's start delay makes any call punctual.
-const LIFETIMES: [&str; 3] = ["--keep 1d", "--every 1d", "--schedule @yearly --start-delay 365d"];
+const LIFETIMES: [&str; 3] = ["--keep 1d", "--every 1d", "--schedule @yearly --start-delay 366d"];
 
 fn once(home: &Home, line: &str) -> Finished {
     Finished::run(home.shell().args(["-c", &format!("{LOCKKEEPER} --local once {line}")]))

@@ -146,20 +146,23 @@ fn job_never_stores_what_others_write_to_the_same_file() {
         let options = "--keep 1d --input job --local -q";
         format!("{LOCKKEEPER} once {key} {options} -- sh -c 'echo {key}; {steps}'")
     };
-    let wait_for_file = |name: &str| format!("until [ -e {name} ]; do sleep 0.02; done");
-    let has_started = wait_for_file("started");
-    let first = job("a", &format!("touch started; {}", wait_for_file("go")));
+    // Reading a FIFO starts no process, which would share the file.
+    let has_started = "read line < started";
+    let first = job("a", "echo > started; read line < go");
 
     for (script, stored) in [
         (format!("echo header; {}; echo footer", job("a", "true")), &["a"][..]),
-        (format!("{first} & {has_started}; echo note; touch go; wait"), &[]),
-        (format!("{first} & {has_started}; {}; touch go; wait", job("b", "true")), &["b"]),
-        (format!("({has_started}; echo note; touch go) & {first}; wait"), &["a"]),
+        (format!("{first} & {has_started}; echo note; echo > go; wait"), &[]),
+        (format!("{first} & {has_started}; {}; echo > go; wait", job("b", "true")), &["b"]),
+        (format!("({has_started}; echo note; echo > go) & {first}; wait"), &["a"]),
     ] {
         let home = Home::new();
         // The first call starts the embedded server.
         once(&home, "other", "", "true").assert(0, &[]);
-        Finished::run(home.shell().args(["-c", &format!("exec > out; {script}")])).assert(0, &[]);
+        Finished::run(
+            home.shell().args(["-c", &format!("mkfifo started go; exec > out; {script}")]),
+        )
+        .assert(0, &[]);
 
         for key in
             ["a", "b"].into_iter().filter(|key| home.read("out").lines().any(|it| it == *key))

@@ -183,8 +183,9 @@ async fn shared_locks_and_permits_allow_concurrent_holders_up_to_the_limit() {
         client.lock("desks").permits(1, 3).try_acquire().await,
         Err(Error::Busy { .. })
     ));
-    // The most recent request sets the total number of permits.
-    drop(client.lock("desks").permits(1, 4).acquire().await.unwrap());
+    // The smaller total of the holders still applies.
+    let larger = client.lock("desks").permits(1, 4).try_acquire().await;
+    assert!(matches!(larger, Err(Error::Busy { .. })), "{larger:?}");
     let alone = client.lock("desks").acquire().await.unwrap_err();
     assert!(
         matches!(&alone, Error::Refused(no) if no.code == RefusedCode::ModeConflict),
