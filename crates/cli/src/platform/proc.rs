@@ -1,5 +1,7 @@
 //! Reads process attributes from `/proc`. A call fails if the process has exited or is hidden.
 
+use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use procfs::ProcResult;
@@ -79,6 +81,11 @@ pub(crate) fn parent(process: Pid) -> ProcResult<Option<Pid>> {
 /// Returns how many bytes a process and its reaped descendants have written.
 pub(crate) fn bytes_written(process: Pid) -> ProcResult<u64> {
     Ok(open(process)?.io()?.wchar)
+}
+
+/// Reads a link of a process. Following it could block on an unresponsive file system.
+pub(crate) fn link(process: Pid, name: &str) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/{process}/{name}")).ok()
 }
 
 /// Iterates over all visible processes.

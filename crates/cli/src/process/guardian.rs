@@ -47,6 +47,7 @@ use crate::process::channel::{self, Control, Reach, Receiver, Report, Reporter};
 use crate::process::process_tree::{ProcessTree, exit_code_of, set_variables};
 use crate::process::recorder::Recorder;
 use crate::process::signals::{Signals, is_termination};
+use crate::process::workers::{DRAIN_TIMEOUT, FailedWorker};
 
 /// The `errno` values that indicate that the command was not found.
 const NO_COMMAND: [i32; 2] =
@@ -66,10 +67,6 @@ const KILL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The number of grace periods for which descendants can handle a signal after the command's exit.
 const SHUTDOWN_GRACE_PERIODS: u32 = 12;
-
-/// How long the workers of a command can exit or become daemons, before they are reported or
-/// stopped. A `tee` must be able to write the last output, and `nohup` must be able to start.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The range of the interval at which workers are examined, because no event reports that one has
 /// become a daemon.
@@ -109,6 +106,8 @@ pub(crate) enum Ended {
         result: Result<u8, Failure>,
         /// Whether the command, or a process that the lock waited for, was requested to stop.
         was_cancelled: bool,
+        /// The first worker that has failed while the lock waited for it.
+        failed_worker: Option<FailedWorker>,
     },
 }
 
@@ -151,7 +150,13 @@ pub(crate) async fn run(
     match start(job, guard, (receiver, kill_timer), progress).await {
         Ok((mut guardian, mut exits, mut signals)) => {
             guardian.watch(&mut exits, &mut signals).await;
-            Ended::Over { result: guardian.result(), was_cancelled: guardian.was_cancelled }
+
+            let has_waited = job.wait_for != Some(WaitFor::Command);
+            Ended::Over {
+                result: guardian.result(),
+                was_cancelled: guardian.was_cancelled,
+                failed_worker: guardian.processes.failed_worker().filter(|_| has_waited).cloned(),
+            }
         }
         Err(failure) => Ended::NotStarted(failure),
     }

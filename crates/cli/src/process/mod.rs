@@ -29,3 +29,5 @@ mod stdout_sharing;
 pub(crate) mod supervisor;
 #[cfg(linux)]
 pub(crate) mod witness;
+#[cfg(linux)]
+pub(crate) mod workers;

@@ -21,7 +21,7 @@ use std::process::Command;
 use rustix::io::Errno;
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitOptions, WaitStatus, getpid, kill_process, pidfd_open,
-    pidfd_send_signal, test_kill_process, wait,
+    pidfd_send_signal, test_kill_process, wait, waitpid,
 };
 
 use crate::connect::embedded;
@@ -29,6 +29,7 @@ use crate::platform::proc;
 use crate::process::channel::Reach;
 use crate::process::daemons::Daemons;
 use crate::process::recorder::Recorder;
+use crate::process::workers::{FailedWorker, Workers};
 
 /// The variables that name a command's locks. A nested command must not inherit any of them.
 pub(crate) const LOCK_VARIABLES: [&str; 3] =
@@ -58,6 +59,8 @@ pub(crate) struct ProcessTree {
     daemons: Daemons,
     /// Whether the daemons and their descendants no longer belong to the tree.
     spares_daemons: bool,
+    /// `None` while the command is running.
+    workers: Option<Workers>,
 }
 
 impl ProcessTree {
@@ -99,6 +102,7 @@ impl ProcessTree {
             recipients: HashMap::new(),
             daemons: Daemons::new(),
             spares_daemons: false,
+            workers: None,
         })
     }
 
@@ -110,6 +114,11 @@ impl ProcessTree {
     /// Returns the command's exit status, or `None` while it is running.
     pub(crate) const fn leader_status(&self) -> Option<WaitStatus> {
         self.leader_status
+    }
+
+    /// Returns the first worker that has failed since the command exited.
+    pub(crate) fn failed_worker(&self) -> Option<&FailedWorker> {
+        self.workers.as_ref()?.first_failure()
     }
 
     /// From now on, neither waits for daemons nor signals them.
@@ -214,12 +223,10 @@ impl ProcessTree {
         all.find(|process| test_kill_process(*process) == Err(Errno::PERM))
     }
 
-    /// Reaps all exited children and records the command's exit status.
+    /// Reaps all exited children, and records how the command and its workers have ended.
     pub(crate) fn reap(&mut self) {
-        loop {
-            if self.leader_status.is_none() {
-                self.daemons.observe(self.leader);
-            }
+        while self.leader_status.is_none() {
+            self.daemons.observe(self.leader);
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((process, status))) => {
                     self.signalled.remove(&process);
@@ -229,6 +236,23 @@ impl ProcessTree {
                 }
                 Err(Errno::INTR) => {}
                 Ok(None) | Err(_) => return,
+            }
+        }
+
+        let workers = self.workers.get_or_insert_with(|| {
+            Workers::new(descendants(getpid(), |_| true).into_iter().map(|(_, process)| process))
+        });
+        for process in children(getpid()) {
+            // A process can be examined only until it is reaped.
+            let is_daemon = self.daemons.includes(process);
+            let name = proc::name(process).unwrap_or_default();
+            let Ok(Some((_, status))) = waitpid(Some(process), WaitOptions::NOHANG) else {
+                continue;
+            };
+
+            self.signalled.remove(&process);
+            if !is_daemon {
+                workers.note_exit(process, name, exit_code_of(status));
             }
         }
     }

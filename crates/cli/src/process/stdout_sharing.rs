@@ -3,13 +3,11 @@
 //! A file does not record who wrote to it. Another writer is either still running, or it was an
 //! ancestor or a child of one. Linux adds the writes of a reaped child to its parent's counter.
 
-use std::fs;
 use std::iter::successors;
-use std::path::PathBuf;
 
 use rustix::process::{Pid, getpid};
 
-use crate::platform::proc;
+use crate::platform::proc::{self, link};
 
 /// Returns whether a process that is neither an ancestor nor a descendant has the same stdout.
 pub(super) fn has_concurrent_writer() -> bool {
@@ -41,9 +39,4 @@ fn is_descendant(process: Pid) -> bool {
 /// Iterates over a process and its ancestors.
 fn lineage(process: Pid) -> impl Iterator<Item = Pid> {
     successors(Some(process), |process| proc::parent(*process).ok().flatten())
-}
-
-/// Reads a link of a process. Following it could block on an unresponsive file system.
-fn link(process: Pid, name: &str) -> Option<PathBuf> {
-    fs::read_link(format!("/proc/{process}/{name}")).ok()
 }

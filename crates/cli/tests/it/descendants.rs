@@ -141,6 +141,41 @@ fn job_completes_only_with_its_workers() {
 }
 
 #[test]
+fn job_fails_with_a_worker_but_not_with_a_helper() {
+    // The workers end when the command has been reaped, or later.
+    let soon = "while kill -0 $$ 2> /dev/null; do sleep 0.02; done; sleep 0.2";
+    let cases = [
+        ("", format!("({soon}; exit 3) &"), 3),
+        ("", format!("({soon}; sleep 1; exit 3) &"), 3),
+        ("", format!("({soon}; (sleep 0.2; exit 3) &) &"), 3),
+        ("", format!("({soon}; sleep 1; exec sh -c 'kill -9 $$') &"), 137),
+        ("", format!("true | ({soon}; sleep 1; exit 3) &"), 3),
+        ("--wait-for all", format!("({soon}; exit 3) &"), 3),
+        ("--wait-for command", format!("({soon}; exit 3) &"), 0),
+        ("--wait-for all", format!("({soon}; exec setsid false) &"), 0),
+        ("", format!("({soon}) &"), 0),
+        ("", "sleep 100 & trap \"kill $!\" EXIT".to_owned(), 0),
+        ("", "sleep 100 & kill -9 $!".to_owned(), 0),
+        ("", "exec 2> >(grep -v noise >&2); echo noise >&2".to_owned(), 0),
+        ("", "false & wait $! || true".to_owned(), 0),
+    ];
+
+    thread::scope(|scope| {
+        for (option, script, code) in &cases {
+            scope.spawn(move || {
+                let home = Home::new();
+                let call = format!("once x --keep 1d {option}");
+                let message: &[_] = if *code == 0 { &[] } else { &["the run has failed"] };
+
+                start(&home, &call, "", script).assert(*code, message);
+
+                home.run(&["once", "check", "x"]).assert(if *code == 0 { 0 } else { 65 }, &[]);
+            });
+        }
+    });
+}
+
+#[test]
 fn log_pipe_receives_the_last_output_and_does_not_keep_the_lock() {
     for code in [0, 3] {
         let home = Home::new();

@@ -29,6 +29,7 @@ use crate::output::text::{self, Printable, local_time};
 use crate::process::channel::{Control, Receiver};
 use crate::process::guardian::{self, Ended, Job};
 use crate::process::recorder::Recorder;
+use crate::process::workers::FailedWorker;
 
 /// The timeout for closing the session, which releases the lock.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -80,7 +81,7 @@ pub(crate) async fn resolve(
         (Begun::Interrupted { attempt, since, .. }, None) => {
             progress.erase();
             let name = attempt.name();
-            let (record, restore) = match client.filter(|_| plan.at.is_none()) {
+            let (record, restore) = match client {
                 Some(client) => (
                     client.admin().get_once(name).await.ok().flatten(),
                     restore_period(global, client, name).await.ok().flatten(),
@@ -106,8 +107,7 @@ pub(crate) async fn resolve(
 fn announce(plan: &OnceOptions, attempt: &Attempt, progress: &mut Progress) {
     progress.acquired(attempt.token());
     let zone = plan.zone();
-    if let Some(at) = plan.at.or_else(|| plan.repair.as_ref().and_then(|_| attempt.scheduled_at()))
-    {
+    if let Some(at) = plan.repair.as_ref().and_then(|_| attempt.scheduled_at()) {
         progress.note(&format!("running the command for {}", text::scheduled_time(at, zone)));
     } else if !attempt.interrupted().is_empty() && !plan.force {
         let which = match attempt.scheduled_at() {
@@ -162,7 +162,6 @@ fn interrupted(
     let how = match record.and_then(|record| record.failed) {
         Some(STOPPED) => "and was stopped before it finished".to_owned(),
         Some(code) => format!("and failed with exit code {code}"),
-        None if plan.at.is_some() => "and did not complete".to_owned(),
         None => "and its outcome is unknown".to_owned(),
     };
     let by = record.map_or_else(String::new, |record| by(&record.host));
@@ -183,7 +182,7 @@ fn interrupted(
         ),
         None => format!("Inspect the run with `{}`.", line(&["once", "show", name])),
     };
-    let run = record.map_or_else(|| run_id(plan.at, token), latest_run);
+    let run = record.map_or(RunId::Token(token), latest_run);
     let advice = format!("{check}\n  {}{next}", plan.repair_advice(name, run));
     Failure::new(Reason::OnceInterrupted, what).advise(advice)
 }
@@ -229,11 +228,15 @@ pub(crate) async fn attempt(
             }
             Err(failure.about(&name))
         }
-        Ended::Over { result, was_cancelled } => {
+        Ended::Over { result, was_cancelled, failed_worker } => {
             let result = match result {
                 // A command that handles the stop signal may exit with 0 before its work is done.
                 Ok(0) if was_cancelled => {
                     Err(cancelled(&name, plan, run_id(attempt.scheduled_at(), lease.token())))
+                }
+                Ok(0) if let Some(worker) = failed_worker => {
+                    progress.warn(&worker_failure(&worker));
+                    Ok(worker.exit_code)
                 }
                 result => result,
             };
@@ -341,6 +344,15 @@ fn cancelled(name: &str, plan: &OnceOptions, run: RunId) -> Failure {
     }
     let advice = plan.repair_advice(name, run);
     Failure::new(Reason::OnceInterrupted, what).advise(advice)
+}
+
+fn worker_failure(FailedWorker { process, name, exit_code }: &FailedWorker) -> String {
+    format!(
+        "the run has failed, because process {process} ({}), which the command left running, \
+         ended with code {exit_code}. If it is not part of the job, let the command wait for it, \
+         or pass --wait-for command",
+        Printable(name)
+    )
 }
 
 /// Waits until the job's product has been written. As for a command that writes it directly, a slow
