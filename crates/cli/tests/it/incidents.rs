@@ -233,8 +233,8 @@ fn faketime_hung_job_is_reported_by_name_without_a_waiter() {
     assert_eq!(causes(&servers, &url), [""; 0]);
     set_clock(&home, "+600");
     assert_reported(&servers, (&url, 1), "long_run");
-    let metrics = servers.get(1, "/metrics").unwrap();
-    assert!(metrics.contains("job_problems{key=\"tick\",cause=\"long_run\"} 1\n"), "{metrics}");
+    let series = "job_problems{key=\"tick\",cause=\"long_run\"} 1\n";
+    wait_for(series, || servers.get(1, "/metrics").filter(|it| it.contains(series)));
     home.touch("go");
     assert_eq!(running.wait(), Some(0));
     set_clock(&home, "+400d");

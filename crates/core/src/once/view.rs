@@ -27,6 +27,12 @@ impl StateMachine {
         self.view_once(name, &self.once.get(name)?, true)
     }
 
+    /// Returns when the latest completed regular run of a key ended, even if later runs failed.
+    #[must_use]
+    pub fn once_completed_at(&self, name: &str) -> Option<Stamp> {
+        self.once.get(name)?.done.map(|done| done.at)
+    }
+
     /// Returns the last 20 attempts of a run-once key, oldest first.
     #[must_use]
     pub fn once_history(&self, name: &str) -> Vec<PastRun> {

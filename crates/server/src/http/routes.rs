@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{Extension, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use super::health::{health_json, livez, readyz};
 use super::{Pages, Rules, rules};
+use crate::auth::Caller;
 use crate::inspect::ProblemMetrics;
 use crate::scans::ScanQueue;
 use crate::telemetry::metrics::Metrics;
@@ -57,18 +58,26 @@ fn version_json(others: &[(&str, &str)]) -> String {
     format!("{{{}}}\n", versions.join(","))
 }
 
-async fn metrics(State(state): State<AppState>, headers: HeaderMap) -> Response {
+async fn metrics(
+    State(state): State<AppState>,
+    Extension(caller): Extension<Arc<Caller>>,
+    headers: HeaderMap,
+) -> Response {
     const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     let accepted = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
     let is_openmetrics =
         accepted.into_iter().any(|types| types.contains("application/openmetrics-text"));
     // A slow analysis must not fail the scrape, which then has the previous counts.
     let problems = state.problems.clone();
-    let analysis = state.runtime.spawn(async move { problems.refresh().await });
+    let metrics = Arc::clone(&state.metrics);
+    let analysis = state.runtime.spawn(async move {
+        tokio::join!(problems.refresh(), metrics.jobs.refresh(problems.inspector()));
+    });
     let _ = timeout(ANALYSIS_TIMEOUT, analysis).await;
+    let jobs = state.metrics.jobs.series(state.problems.inspector(), caller);
     let scrape = state.scrapes.run(move || match is_openmetrics {
-        true => state.metrics.encode(),
-        false => state.metrics.encode_prometheus(),
+        true => state.metrics.encode(jobs),
+        false => state.metrics.encode_prometheus(jobs),
     });
     let kind = if is_openmetrics { OPENMETRICS } else { prometheus_text::CONTENT_TYPE };
     ([(header::CONTENT_TYPE, kind)], scrape.await).into_response()

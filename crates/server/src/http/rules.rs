@@ -54,15 +54,16 @@ impl Client {
 }
 
 /// Middleware that authorizes a request by its client certificate or by the access token in its
-/// `Authorization: Bearer` header.
+/// `Authorization: Bearer` header. It adds the [`Caller`] to the request's extensions.
 pub(super) async fn check(
     State(rules): State<Rules>,
     Extension(Client(identities)): Extension<Client>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
     let Rules { node, enforcement, log } = &rules;
     if *enforcement == Enforcement::Off {
+        request.extensions_mut().insert(Arc::<Caller>::default());
         return next.run(request).await;
     }
     let shown = request.headers().get(header::AUTHORIZATION);
@@ -90,7 +91,10 @@ pub(super) async fn check(
         caller.check(state, Need::Everywhere(Right::Read))
     });
     match authorization {
-        Ok(()) => next.run(request).await,
+        Ok(()) => {
+            request.extensions_mut().insert(Arc::new(caller));
+            next.run(request).await
+        }
         Err(_) if has_credentials && !is_current => {
             (StatusCode::SERVICE_UNAVAILABLE, format!("{UNVERIFIED}\n")).into_response()
         }

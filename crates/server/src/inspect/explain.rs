@@ -68,8 +68,6 @@ impl From<(Cause, Problem)> for Found<'_> {
 #[derive(Clone, Default)]
 pub(super) struct Tally {
     pub(super) causes: Vec<Cause>,
-    /// The jobs that need attention, with the recurring jobs first.
-    pub(super) jobs: Vec<(String, Cause)>,
     pub(super) is_truncated: bool,
 }
 
@@ -182,13 +180,9 @@ impl Scope {
     /// Counts the problems, without connecting to other servers.
     pub(super) async fn tally(&self) -> Result<Tally> {
         let of_servers = self.server_problems(false).await;
-        self.diagnose(|this, facts| {
-            let jobs = facts.jobs.iter().filter(|it| this.may_see(it.key()));
-            Tally {
-                causes: this.all_problems(facts, of_servers).iter().map(Found::cause).collect(),
-                jobs: jobs.map(|it| (it.key().clone(), it.cause)).collect(),
-                is_truncated: facts.is_truncated,
-            }
+        self.diagnose(|this, facts| Tally {
+            causes: this.all_problems(facts, of_servers).iter().map(Found::cause).collect(),
+            is_truncated: facts.is_truncated,
         })
         .await
     }

@@ -1,6 +1,5 @@
 //! Exports the number of problems, and the state of the history.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +8,6 @@ use lockkeeper_api::Cause;
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
-use prometheus_client::metrics::MetricType;
 use tokio::time::Instant;
 
 use super::{Inspector, Scope};
@@ -17,9 +15,6 @@ use crate::telemetry::metrics::{Writer, encode_gauge};
 
 /// How old the analysis behind a scrape may be.
 const AGE_MAX: Duration = Duration::from_secs(5);
-
-/// The maximum number of jobs that get their own series.
-const JOBS_MAX: usize = 100;
 
 /// The metrics that come from the inspector. Clones share their values.
 #[derive(Clone)]
@@ -32,8 +27,6 @@ pub(crate) struct ProblemMetrics {
 #[derive(Clone, Default)]
 struct Counts {
     causes: [u64; Cause::ALL.len()],
-    /// The jobs with each problem. The empty key stands for those beyond [`JOBS_MAX`].
-    jobs: BTreeMap<(String, Cause), u64>,
     /// When the analysis ended, unless it was truncated.
     complete_at: Option<Instant>,
 }
@@ -43,7 +36,7 @@ impl ProblemMetrics {
         Self { inspector: Arc::clone(inspector), latest: Arc::default() }
     }
 
-    pub(crate) fn inspector(&self) -> &Inspector {
+    pub(crate) const fn inspector(&self) -> &Arc<Inspector> {
         &self.inspector
     }
 
@@ -56,10 +49,6 @@ impl ProblemMetrics {
         let complete_at = (!tally.is_truncated).then(Instant::now);
         let mut counts = Counts { complete_at, ..Counts::default() };
         tally.causes.into_iter().for_each(|cause| counts.causes[cause as usize] += 1);
-        for (index, (key, cause)) in tally.jobs.into_iter().enumerate() {
-            let key = if index < JOBS_MAX { key } else { String::new() };
-            *counts.jobs.entry((key, cause)).or_default() += 1;
-        }
         *self.latest.lock() = counts;
     }
 }
@@ -79,11 +68,6 @@ impl Collector for ProblemMetrics {
         let is_partial = counts.complete_at.is_none_or(|at| at.elapsed() > AGE_MAX);
         let help = "1 if the analysis behind the problem counts is incomplete or out of date";
         encode_gauge(&mut writer.0, "problems_partial", help, u64::from(is_partial))?;
-        let help = "Run-once jobs that need attention, by key";
-        let mut jobs = writer.0.encode_descriptor("job_problems", help, None, MetricType::Gauge)?;
-        for ((key, cause), count) in &counts.jobs {
-            jobs.encode_family(&[("key", &**key), ("cause", cause.name())])?.encode_gauge(count)?;
-        }
         let dropped = self.inspector.history.as_ref().map_or(0, |history| history.dropped());
         writer.counter("history_dropped", "History records that could not be written", dropped)
     }

@@ -19,6 +19,7 @@ use self::cache::Cache;
 pub(crate) use self::error::{Error, Result};
 use self::facts::Facts;
 use self::history_queues::HistoryQueues;
+pub(crate) use self::job_series::{JobMetrics, JobSeries};
 pub(crate) use self::lists::{Filter, Window};
 pub(crate) use self::metrics::ProblemMetrics;
 pub(crate) use self::past::Selection;
@@ -39,6 +40,8 @@ mod facts;
 mod graph;
 mod history_queues;
 mod job_log;
+mod job_metrics;
+mod job_series;
 mod jobs;
 mod lists;
 mod metrics;
@@ -63,7 +66,7 @@ pub(crate) struct Inspector {
     /// The capacity of the etcd key space, or `None` if the etcd API is disabled.
     key_bytes_max: Option<u64>,
     /// One queue for each kind of [`Scan`].
-    state_scans: [ScanQueue; 5],
+    state_scans: [ScanQueue; 6],
     history_scans: HistoryQueues,
     facts: Cache<Facts>,
     incidents: Cache<Vec<Record>>,
@@ -87,6 +90,7 @@ enum Scan {
     /// A large page, or a text search of all locks.
     LongList,
     JobLog,
+    JobMetrics,
 }
 
 /// One authorized request.

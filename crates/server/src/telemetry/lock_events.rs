@@ -221,6 +221,7 @@ impl Sink for LockEvents {
 
     fn event(&self, _: Option<WatchId>, event: &Event, state: &StateMachine, now: Stamp) {
         self.metrics.count(event, state, now, || self.took(now));
+        self.metrics.job_runs.count(event, state);
         let (has_line, ended) = self.run.lock().add(event);
         if let Some(run) = ended.filter(|_| self.node.leads()) {
             let session = match event {

@@ -16,6 +16,8 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 
 use super::histogram::{COMMITS, Histogram, LEASES, WAITS};
+use super::job_runs::JobRuns;
+use super::last_backup::LastBackup;
 use crate::lock_view::convert::loss_reason;
 use crate::net::client_memory::ClientMemory;
 use crate::net::limits::{CLASSES_MAX, CLIENT_BYTES_MAX};
@@ -35,6 +37,8 @@ pub(crate) struct LockMetrics {
     name_collisions: Counter,
     commit_seconds: Histogram,
     ttl_seconds: Histogram,
+    pub(super) job_runs: Arc<JobRuns>,
+    pub(crate) last_backup: LastBackup,
     /// The total memory limit for all clients.
     pub(crate) memory: Arc<ClientMemory>,
     /// Rate-limits the socket writes that carry watch events.
@@ -155,6 +159,8 @@ impl LockMetrics {
             name_collisions: Counter::default(),
             commit_seconds: commits(),
             ttl_seconds: Histogram::new(LEASES),
+            job_runs: Arc::default(),
+            last_backup: LastBackup::default(),
             memory: Arc::new(ClientMemory::new(client_bytes_max)),
             watch_pacer: WatchPacer::default(),
         }
@@ -199,6 +205,7 @@ impl LockMetrics {
             self.commit_seconds.clone(),
         );
         registry.register("ttl_seconds", "Requested session TTLs", self.ttl_seconds.clone());
+        self.last_backup.register(registry);
     }
 
     /// Marks the start of a batch, before its events are counted.

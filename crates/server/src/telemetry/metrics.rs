@@ -25,14 +25,19 @@ use prometheus_client::registry::Registry;
 
 use super::histogram::seconds;
 use super::lock_metrics::{ClassQueues, LockMetrics};
+use crate::inspect::{JobMetrics, JobSeries};
 use crate::net::connections::Connections;
 use crate::status::stores;
+
+const PREFIX: &str = "lockkeeper";
 
 /// All metrics of a server.
 pub(crate) struct Metrics {
     registry: Registry,
     /// Metrics without the prefix `lockkeeper`.
     unprefixed: Registry,
+    /// Not in a registry, because its series depend on the scraper's permissions.
+    pub(crate) jobs: JobMetrics,
 }
 
 impl Metrics {
@@ -44,7 +49,8 @@ impl Metrics {
         collectors: Vec<Box<dyn Collector>>,
     ) -> Self {
         let clock = node.clock();
-        let mut registry = Registry::with_prefix("lockkeeper");
+        let jobs = JobMetrics::new(&locks.job_runs);
+        let mut registry = Registry::with_prefix(PREFIX);
         let version = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
         registry.register("build", "Server build information", version);
         locks.register(&mut registry);
@@ -54,13 +60,14 @@ impl Metrics {
         for collector in collectors {
             unprefixed.register_collector(collector);
         }
-        Self { registry, unprefixed }
+        Self { registry, unprefixed, jobs }
     }
 
     /// Encodes all metrics in the OpenMetrics text format.
-    pub(crate) fn encode(&self) -> String {
+    pub(crate) fn encode(&self, jobs: JobSeries) -> String {
         let mut text = String::new();
         let encoded = text::encode_registry(&mut text, &self.registry)
+            .and_then(|()| text::encode_registry(&mut text, &registry_of(jobs)))
             .and_then(|()| text::encode_registry(&mut text, &self.unprefixed))
             .and_then(|()| text::encode_eof(&mut text));
         encoded.expect("writing to a String cannot fail");
@@ -68,13 +75,19 @@ impl Metrics {
     }
 
     /// Encodes all metrics in the Prometheus text format, for scrapers without OpenMetrics.
-    pub(crate) fn encode_prometheus(&self) -> String {
+    pub(crate) fn encode_prometheus(&self, jobs: JobSeries) -> String {
         let mut text = String::new();
-        for registry in [&self.registry, &self.unprefixed] {
+        for registry in [&self.registry, &registry_of(jobs), &self.unprefixed] {
             prometheus_text::encode(&mut text, registry).expect("writing to a String cannot fail");
         }
         text
     }
+}
+
+fn registry_of(jobs: JobSeries) -> Registry {
+    let mut registry = Registry::with_prefix(PREFIX);
+    registry.register_collector(Box::new(jobs));
+    registry
 }
 
 /// Metrics that are read from the node and the connections at each scrape.

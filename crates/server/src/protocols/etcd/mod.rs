@@ -37,6 +37,7 @@ use crate::http::{Client, TimeoutExemptions, http2};
 use crate::net::call_memory::ConnectionMemory;
 use crate::net::client_memory::ClientMemory;
 use crate::scans::SizedQueues;
+use crate::telemetry::last_backup::LastBackup;
 
 mod auth;
 mod convert;
@@ -75,6 +76,7 @@ fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
         host_names: HostNames::of(config),
         access_log: Arc::clone(access_log),
         memory: Arc::clone(&context.metrics.memory),
+        last_backup: context.metrics.last_backup.clone(),
         ..Etcd::new((*node).clone(), &config.node, settings, Arc::clone(clock), Arc::clone(random))
     };
     etcd.start()
@@ -106,6 +108,7 @@ pub struct Etcd {
     queue_entries: tokio::sync::watch::Sender<()>,
     memory: Arc<ClientMemory>,
     response_counts: ResponseCounts,
+    last_backup: LastBackup,
     enforcement: Enforcement,
     host_names: HostNames,
     access_log: Arc<AccessLog>,
@@ -144,6 +147,7 @@ impl Etcd {
             queue_entries: tokio::sync::watch::Sender::new(()),
             memory: Arc::default(),
             response_counts: ResponseCounts::default(),
+            last_backup: LastBackup::default(),
             enforcement: Enforcement::Off,
             host_names: HostNames::default(),
             access_log: Arc::default(),

@@ -86,6 +86,7 @@ async fn stream_backup(node: &NodeHandle, outbox: &Outbox, id: u64) -> ResponseR
         let chunk = backup.stream.next().await.map_err(|error| error::unavailable(&error))?;
         let chunk = chunk.unwrap_or_default();
         if backup.stream.remaining_bytes() == 0 {
+            outbox.metrics.last_backup.record(node);
             return Ok(chunk_of(chunk, true));
         }
         if !outbox.has_capacity(RESPONSE_BACKLOG_BYTES_MAX).await {

@@ -205,7 +205,9 @@ async fn send_backup(
     let mut trailer: Vec<u8> = (image_bytes..padded_bytes).map(|_| 0).collect();
     hash.update(&trailer);
     trailer.extend_from_slice(hash.finish().as_ref());
-    send(trailer.into()).await
+    send(trailer.into()).await?;
+    call.etcd.last_backup.record(node);
+    Ok(())
 }
 
 pub(crate) async fn move_leader(

@@ -40,7 +40,7 @@ pub(super) struct Outbox {
     /// Notified when the connection is closing.
     closing: Notify,
     /// Counts rejected requests.
-    metrics: Arc<LockMetrics>,
+    pub(super) metrics: Arc<LockMetrics>,
     caller: Arc<Caller>,
 }
 
