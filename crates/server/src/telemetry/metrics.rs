@@ -163,8 +163,6 @@ impl NodeCollector {
         writer.gauge("consul_bytes_max", "Limit of the Consul store in bytes", consul.bytes_max)?;
         let help = "Run-once keys whose latest run was interrupted";
         writer.gauge("once_interrupted", help, once.interrupted as u64)?;
-        let help = "Periodic run-once keys whose next run is overdue";
-        writer.gauge("once_overdue", help, once.overdue as u64)?;
         let needs_trust = state.once_doubt().is_some();
         let help = "1 after a restore, until `lockkeeper once trust` is run";
         writer.gauge("once_needs_trust", help, needs_trust.into())?;
