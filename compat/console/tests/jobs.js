@@ -24,7 +24,7 @@ async function runNights(cluster, clock) {
     await Promise.all([once("billing", script, ...NIGHTLY), ...others]);
   }
   await clock.set("05T09:00");
-  await once("backup", "true", ...NIGHTLY, "--at", "2036-01-04 03:00");
+  await once("retry", "true", "backup", "--at", "2036-01-04 03:00");
   await once("forced", "exit 7", ...NIGHTLY, "--force");
   await once("order/marked", "exit 1", "--keep=forever");
   await cluster.runAs("alice", "once", "mark-completed", "order/marked", "--yes");

@@ -169,8 +169,10 @@ fn report_parse_error(mut error: clap::Error) -> ExitCode {
         error.remove(ContextKind::Suggested);
     }
     let wrong = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
-    let guess = arguments().skip_while(|word| word != "once").nth(1);
-    let guess = guess.and_then(|word| once::options::subcommand_advice(&word));
+    let guess = arguments().skip_while(|word| word != "once").nth(1).and_then(|word| {
+        once::options::option_advice(&word, &wrong)
+            .or_else(|| once::options::subcommand_advice(&word))
+    });
     let reserved = once::options::reserved_key_advice().filter(|_| error.use_stderr());
     if error.use_stderr() {
         stderr_line(output::without_secrets(&error.to_string()).trim_end());

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use clap::Command;
+use clap::{Arg, Command};
 
 /// The headings of the commands.
 const COMMANDS: [(&str, &[&str]); 7] = [
@@ -21,7 +21,7 @@ const COMMANDS: [(&str, &[&str]); 7] = [
 /// The headings of the options of `once`.
 const ONCE_OPTIONS: [(&str, &[&str]); 6] = [
     ("Common options", &["schedule", "tz", "every", "max_hold", "again"]),
-    ("Scheduling", &["start_delay", "self_repairing", "dialect", "force", "at", "change_schedule"]),
+    ("Scheduling", &["start_delay", "self_repairing", "dialect", "force"]),
     (
         "Record and output",
         &["input", "keep", "no_store_output", "replayed_exit_code", "truncated_exit_code"],
@@ -61,9 +61,14 @@ pub(super) fn arrange(program: Command) -> Command {
         }
     }
     let _ = write!(template, "\n{heading}Global options:{heading:#}\n{{options}}{{after-help}}");
+    let hide = |option: Arg| option.hide(true);
     program.help_template(template).mut_subcommands(|command| match command.get_name() {
         "once" => group_options(command)
-            .mut_arg("until_signal", |option| option.hide(true))
+            .mut_arg("until_signal", hide)
+            .mut_subcommands(|command| match command.get_name() {
+                "retry" => command.mut_arg("until_signal", hide),
+                _ => command,
+            })
             .help_template(format!("{once_template}\n{{all-args}}{{after-help}}")),
         _ => command,
     })

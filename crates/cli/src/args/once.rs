@@ -23,26 +23,20 @@ pub(crate) struct Once {
     #[command(flatten)]
     pub(crate) timing: ScheduleOptions,
 
-    /// Run the job for this missed time of --schedule. Prefer `once retry --at`
-    #[arg(long, value_name = "TIME", requires = "schedule")]
-    #[arg(conflicts_with_all = ["force", "change_schedule"])]
-    pub(crate) at: Option<String>,
-
-    /// Replace the key's schedule if it differs from --schedule and --tz. The job may run at once;
-    /// `once set-schedule` never runs it
-    #[arg(long, requires = "schedule", conflicts_with_all = ["every", "force"])]
-    pub(crate) change_schedule: bool,
+    /// Declare that a completed run repairs all earlier failed and missed times, as for a job that
+    /// refreshes a cache or skips times on purpose. Each run stores its own declaration
+    #[arg(long, requires = "schedule")]
+    pub(crate) self_repairing: bool,
 
     /// Interval between runs. A run may be early by 10% of it, and then counts for its due time.
     /// For a job at fixed times, use --schedule
     #[arg(long, value_name = "DUR", value_parser = duration)]
-    #[arg(conflicts_with_all = ["schedule", "tz", "dialect", "start_delay", "at"])]
-    #[arg(conflicts_with = "self_repairing")]
+    #[arg(conflicts_with_all = ["schedule", "tz", "dialect", "start_delay", "self_repairing"])]
     pub(crate) every: Option<Duration>,
 
     /// Make an extra run under the key's lock. It does not count as a scheduled run, and does not
-    /// change the key's state or stored output
-    #[arg(long, conflicts_with = "again")]
+    /// change the key's state or stored output. You can add it to the job's usual command line
+    #[arg(long)]
     pub(crate) force: bool,
 
     /// Take over if the run failed or was interrupted, for a job that is safe to repeat. The child
@@ -106,11 +100,6 @@ pub(crate) struct ScheduleOptions {
     /// fails if it would only replay, and the job becomes overdue this much later
     #[arg(long, value_name = "DUR", value_parser = duration, requires = "schedule")]
     pub(crate) start_delay: Option<Duration>,
-
-    /// Declare that a completed run repairs all earlier failed and missed times, as for a job that
-    /// refreshes a cache or skips times on purpose. Each run stores its own declaration
-    #[arg(long, requires = "schedule")]
-    pub(crate) self_repairing: bool,
 }
 
 /// The schedulers whose rules differ.
@@ -253,11 +242,14 @@ pub(crate) enum OnceCommand {
         interrupted: bool,
         /// Delete completed keys instead, to free their space. Requires --prefix, and --older-than
         /// or --before
+        // clap waives `requires` if an argument that conflicts with --prefix is present.
         #[arg(long, requires = "prefix", conflicts_with = "interrupted")]
+        #[arg(conflicts_with_all = ["names", "keys_from", "if_token"])]
         completed: bool,
         /// On ZooKeeper, delete the keys whose retention has elapsed instead. Requires --prefix,
         /// which may be empty
         #[arg(long, requires = "prefix", conflicts_with_all = ["interrupted", "completed"])]
+        #[arg(conflicts_with_all = ["names", "keys_from", "if_token"])]
         expired: bool,
         #[command(flatten)]
         bulk: Bulk,

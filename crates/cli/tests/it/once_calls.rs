@@ -54,14 +54,9 @@ fn conflicting_tz_warns_at_a_scheduled_time_and_fails_otherwise() {
 }
 
 #[test]
-fn conflicting_cron_tz_prevents_storing_a_schedule_and_catching_up() {
-    let (home, (schedule, at)) = (Home::new(), daily(0));
-    for line in [
-        &["once", "set-schedule", "job", "--schedule", &schedule][..],
-        &["once", "job", "--schedule", &schedule, "--at", &at, "--", "true"],
-    ] {
-        run_with_cron_tz(&home, "Asia/Tokyo", line).assert(64, &["CRON_TZ", "--tz"]);
-    }
+fn conflicting_cron_tz_prevents_storing_a_schedule() {
+    let line = ["once", "set-schedule", "job", "--schedule", &daily(0).0];
+    run_with_cron_tz(&Home::new(), "Asia/Tokyo", &line).assert(64, &["CRON_TZ", "--tz"]);
 }
 
 #[test]

@@ -39,13 +39,18 @@ impl Site {
         Finished::run(&mut command)
     }
 
-    /// Calls the job, which logs its scheduled time and then runs `end`.
-    pub(crate) fn call(&self, time: &str, options: &[&str], end: &str) -> Finished {
+    /// Runs `lockkeeper` with a command that logs its scheduled time and then runs `end`.
+    fn run_logged(&self, time: &str, arguments: &[&str], end: &str) -> Finished {
         let script =
             format!("echo $LOCKKEEPER_SCHEDULED_AT ${{LOCKKEEPER_INTERRUPTED:+!}} >> log; {end}");
+        self.run(time, &[arguments, &["--", "sh", "-c", &script]].concat())
+    }
+
+    /// Calls the job, which logs its scheduled time and then runs `end`.
+    pub(crate) fn call(&self, time: &str, options: &[&str], end: &str) -> Finished {
         let job = ["once", "job", "-q", "--input=job", "--schedule", self.schedule];
         let zone: &[_] = if options.contains(&"--tz") { &[] } else { &["--tz", "Europe/Berlin"] };
-        self.run(time, &[&job, zone, options, &["--", "sh", "-c", &script]].concat())
+        self.run_logged(time, &[&job, zone, options].concat(), end)
     }
 
     pub(crate) fn succeed(&self, times: &[&str]) {
@@ -150,23 +155,22 @@ fn other_zone_is_rejected_unless_equivalent_or_changed() {
     site.call("07 03:00", &["--tz", "Europe/Paris"], "").assert(0, &[]);
     let both = ["(Europe/Berlin)", "(Europe/Kyiv)", "set-schedule", "[LK-OTHER-SCHEDULE]"];
     site.call("08 02:00", &["--tz", "Europe/Kyiv"], "").assert(65, &both);
-    site.call("08 02:00", &["--tz", "Europe/Kyiv", "--change-schedule"], "").assert(0, &[]);
+    let set = ["once", "set-schedule", "job", "--schedule", site.schedule, "--tz=Europe/Kyiv"];
+    site.run("08 02:00", &set).assert(0, &[]);
+    site.call("08 02:00", &["--tz", "Europe/Kyiv"], "").assert(0, &[]);
     site.call("08 03:00", &[], "").assert(65, &both);
     assert_eq!(site.runs(), "07T02:00, 08T01:00");
 }
 
 #[test]
 fn calls_that_suggest_a_wrong_crontab_are_reported_even_when_quiet() {
-    let mut site = Site::new("0 3 * * *");
+    let site = Site::new("0 3 * * *");
     site.succeed(&["07 03:00"]);
     for options in [&["-q"][..], &["--again"]] {
         site.run("08 03:00", &[&["once", "job", "--keep=1d"], options, &["--", "true"]].concat())
             .assert(65, &["add its --schedule or --every", "[LK-OTHER-SCHEDULE]"]);
     }
     site.succeed(&["08 03:00"]);
-    site.schedule = "0 5 * * *";
-    let changed = ["is now '0 5 * * *'", "next run is at 2036-01-09 05:00 CET"];
-    site.call("08 12:00", &["--change-schedule"], "").assert(0, &changed);
     assert_eq!(site.runs(), "07T02:00, 08T02:00");
 }
 
@@ -256,10 +260,10 @@ fn schedule_can_be_changed_after_the_suggested_repair() {
     site.call("07 03:00", &[], "false").assert(1, &[]);
     site.schedule = "0 5 * * *";
     let advice = ["was interrupted", "`lockkeeper once check job"];
-    site.call("07 04:00", &["--change-schedule"], "").assert(65, &advice);
     site.set_schedule("07 04:00", &[]).assert(65, &advice);
     site.run("07 04:00", &["once", "mark-completed", "job", "--result=ok", "--yes"]).assert(0, &[]);
-    site.call("07 04:00", &["--change-schedule"], "").assert(0, &["is now '0 5 * * *'"]);
+    site.set_schedule("07 04:00", &[]).assert(0, &[]);
+    assert_eq!(site.show("07 04:00")["schedule"]["expression"], "0 5 * * *");
 }
 
 #[test]
@@ -270,11 +274,41 @@ fn invalid_schedule_options_start_no_server() {
         (&["--schedule", "@daily", "--tz", "Berlin"], "unknown time zone"),
         (&["--schedule", "@daily", "--every", "1d"], "cannot be used with"),
         (&["--tz", "UTC"], "--schedule"),
+        (&["--schedule", "@daily", "--at=2036-01-08"], "once retry KEY --at TIME -- CMD"),
+        (&["--change-schedule", "--schedule", "@daily"], "once set-schedule KEY --schedule"),
     ] {
         let line = [&["once", "x", "--keep=forever", "--local"], options, &["--", "true"]].concat();
         Finished::run(&mut home.command(&line)).assert(64, &[cause]);
     }
     assert!(home.node_directory().is_none());
+}
+
+#[test]
+fn options_that_a_command_would_ignore_are_rejected() {
+    let home = Home::new();
+    for (line, remedy) in [
+        ("set-schedule x --schedule @daily --self-repairing", "Pass --self-repairing to each call"),
+        ("set-schedule x --schedule @daily --keep=1d", "Pass --keep to each call"),
+        ("x --force --again -- true", "omit --again"),
+        ("x --force --input=a -- true", "omit --input"),
+        ("x --force --replayed-exit-code=3 -- true", "omit --replayed-exit-code"),
+        ("x --force --truncated-exit-code=3 -- true", "omit --truncated-exit-code"),
+        ("forget x --completed --older-than=1d", "cannot be used with"),
+        ("forget --keys-from=list --completed --older-than=1d", "cannot be used with"),
+        ("forget x --expired", "cannot be used with"),
+    ] {
+        Finished::run(home.command(&["once"]).args(line.split(' '))).assert(64, &[remedy]);
+    }
+}
+
+#[test]
+fn force_can_be_added_to_any_crontab_line() {
+    let site = Site::new("0 3 * * *");
+    let line = ["--again", "--self-repairing", "--keep=1d", "--replayed-exit-code=3", "--force"];
+    site.call("07 03:00", &line[..4], "false").assert(1, &[]);
+    site.call("07 09:00", &line, "").assert(0, &[]);
+    assert_eq!(site.show("07 09:00")["runs"][1]["is_forced"], true);
+    assert_eq!(site.check("07 09:00"), "interrupted");
 }
 
 #[test]
@@ -329,23 +363,20 @@ fn missed_and_failed_times_can_be_run_later_once() {
     site.call("08 03:00", &[], "false").assert(1, &[]);
     site.succeed(&["10 03:00"]);
     assert_eq!(site.times("11 09:00"), "completed failed missed completed missed");
-    let catch_up =
-        |at, options: &[&str]| site.call("11 09:00", &[&["--at", at], options].concat(), "");
-    catch_up("2036-01-09 03:00 CET", &[]).assert(0, &[]);
+    let catch_up = |at| site.run_logged("11 09:00", &["once", "retry", "job", "--at", at], "");
+    catch_up("2036-01-09 03:00 CET").assert(0, &[]);
     let runs = site.show("11 09:00")["runs"].as_array().unwrap().clone();
     let failed = runs.iter().find(|run| run["exit_code"] == 1).unwrap()["token"].to_string();
     let mark = ["once", "mark-completed", "job", "--dry-run", "--if-token", &failed];
     let marked = site.run("11 09:00", &mark);
     assert!(marked.stdout.contains("the run for 2036-01-08T02:00:00Z will be"), "{marked:?}");
-    catch_up("2036-01-08T02:00:00Z", &[]).assert(65, &["retry job --at 2036-01-08T02:00:00Z"]);
-    catch_up("2036-01-08T02:00:00Z", &["--again"]).assert(0, &[]);
+    catch_up("2036-01-08T02:00:00Z").assert(0, &[]);
     for at in ["2036-01-08 03:00", "2036-01-09 02:00 UTC", "2036-01-10 03:00"] {
-        catch_up(at, &["--again"]).assert(65, &["already completed", "[LK-NOT-MISSED]"]);
+        catch_up(at).assert(65, &["already completed", "[LK-NOT-MISSED]"]);
     }
-    catch_up("2036-01-06 03:00", &[])
-        .assert(65, &["not known to be unrepaired", "[LK-NOT-MISSED]"]);
-    catch_up("2036-01-09 04:00", &[]).assert(64, &["the nearest are 2036-01-09 03:00 CET and"]);
-    catch_up("2036-01-12 03:00", &[]).assert(64, &["future"]);
+    catch_up("2036-01-06 03:00").assert(65, &["not known to be unrepaired", "[LK-NOT-MISSED]"]);
+    catch_up("2036-01-09 04:00").assert(64, &["the nearest are 2036-01-09 03:00 CET and"]);
+    catch_up("2036-01-12 03:00").assert(64, &["future"]);
     assert_eq!(site.check("11 09:00"), "overdue");
     site.succeed(&["11 09:00"]);
     assert_eq!(site.runs(), "07T02:00, 08T02:00, 10T02:00 !, 09T02:00, 08T02:00 !, 11T02:00");
@@ -412,7 +443,8 @@ fn hung_catch_up_run_is_reported() {
     site.succeed(&["07 03:00", "09 03:00"]);
     let explain =
         format!("echo {:+} > clock; {LOCKKEEPER} explain > report", offset_of("09 20:00"));
-    site.call("09 09:00", &["--at", "2036-01-08 03:00", "--on-lost", "warn"], &explain);
+    let retry = ["once", "retry", "job", "--at=2036-01-08 03:00", "--on-lost=warn"];
+    site.run_logged("09 09:00", &retry, &explain);
     let report = site.home.read("report");
     assert!(report.contains("far longer than expected"), "{report}");
 }

@@ -4,6 +4,7 @@ use std::env;
 use std::ffi::OsString;
 use std::time::{Duration, SystemTime};
 
+use clap::Args as _;
 use lockkeeper::{Client, Error, OnceRequest, Schedule};
 use lockkeeper_api::jobs::RunId;
 use lockkeeper_types::schedule::cron_tz_conflict;
@@ -38,6 +39,33 @@ pub(crate) fn subcommand_advice(word: &str) -> Option<String> {
     Some(format!("Did you mean `lockkeeper once {command}`?"))
 }
 
+/// Returns the advice for an option that belongs to another `once` command. `first` is the word
+/// after `once`.
+pub(crate) fn option_advice(first: &str, option: &str) -> Option<String> {
+    let is_call = !SUBCOMMANDS.contains(&first);
+    match option {
+        "--at" if is_call => Some(String::from(
+            "To run a failed or missed time, use `lockkeeper once retry KEY --at TIME -- CMD`.",
+        )),
+        "--change-schedule" if is_call => Some(String::from(
+            "Store the new schedule with `lockkeeper once set-schedule KEY --schedule EXPR`, with \
+             the job's --tz, --dialect and --start-delay. Then call the job without \
+             --change-schedule.",
+        )),
+        _ if first == "set-schedule" && is_option_of_a_call(option) => Some(format!(
+            "`set-schedule` stores only --schedule, --tz, --dialect and --start-delay. Pass \
+             {option} to each call of the job instead."
+        )),
+        _ => None,
+    }
+}
+
+fn is_option_of_a_call(option: &str) -> bool {
+    let call = args::Once::augment_args(clap::Command::new("once"));
+    let mut names = call.get_arguments().filter_map(clap::Arg::get_long);
+    option.strip_prefix("--").is_some_and(|option| names.any(|name| name == option))
+}
+
 /// Returns the advice for a command line such as `once check -- CMD`, which may be meant to run a
 /// job that has the name of a subcommand.
 pub(crate) fn reserved_key_advice() -> Option<String> {
@@ -59,21 +87,12 @@ pub(super) fn mark_run_command(name: &str, run: RunId) -> String {
     line(&with_name(&["once", "mark-completed"], name, &[&option, &value]))
 }
 
-/// Returns the advice for a schedule change that an interrupted run prevents.
-pub(super) fn check_advice(name: &str) -> String {
-    let check = line(&with_name(&["once", "check"], name, &[]));
-    format!("Nothing ran. `{check}` shows how to repair that run.")
-}
-
 /// The `once` options that determine whether a command runs and what is recorded.
 #[derive(Clone, Debug)]
 pub(crate) struct OnceOptions {
     pub(super) every: Option<Duration>,
     pub(super) schedule: Option<Schedule>,
     timing: ScheduleOptions,
-    /// The missed time that this call runs.
-    pub(super) at: Option<SystemTime>,
-    pub(super) changes_schedule: bool,
     pub(super) again: bool,
     pub(super) force: bool,
     input: Option<String>,
@@ -95,8 +114,6 @@ impl From<&args::Retry> for OnceOptions {
             every: None,
             schedule: None,
             timing: ScheduleOptions::default(),
-            at: None,
-            changes_schedule: false,
             again: false,
             force: false,
             input: None,
@@ -116,19 +133,16 @@ impl TryFrom<&args::Once> for OnceOptions {
 
     fn try_from(once: &args::Once) -> Result<Self, Failure> {
         let started = SystemTime::now();
+        check_extra_run(once)?;
         let schedule = timing::schedule(&once.timing)?;
-        let at = once.at.as_deref().zip(schedule.as_ref());
-        let at = at.map(|(text, schedule)| timing::missed_time(text, schedule)).transpose()?;
 
         // A takeover may use a corrected command.
         let command = (!once.again).then(|| input::of_command(&once.holding.command));
         Ok(Self {
             every: once.every,
-            schedule,
+            schedule: schedule.map(|it| it.with_self_repair(once.self_repairing)),
             timing: once.timing.clone(),
-            at,
-            changes_schedule: once.change_schedule,
-            again: once.again,
+            again: once.again && !once.force,
             force: once.force,
             input: once.input.clone().or(command),
             keep: once.keep,
@@ -139,6 +153,28 @@ impl TryFrom<&args::Once> for OnceOptions {
             retry: None,
             repair: None,
         })
+    }
+}
+
+/// Rejects the options that an extra run ignores. A line that says when its job may run again is
+/// the job's usual command line, to which --force can be added without other changes.
+fn check_extra_run(once: &args::Once) -> Result<(), Failure> {
+    let is_declared = once.timing.schedule.is_some() || once.every.is_some() || once.keep.is_some();
+    let ignored = [
+        ("--again", once.again),
+        ("--input", once.input.is_some()),
+        ("--replayed-exit-code", once.replayed_exit_code.is_some()),
+        ("--truncated-exit-code", once.truncated_exit_code.is_some()),
+    ];
+    match ignored.into_iter().find(|(_, is_given)| *is_given) {
+        Some((option, _)) if once.force && !is_declared => {
+            let what = format!("{option} has no effect with --force");
+            Err(Failure::new(Reason::Usage, what).advise(format!(
+                "An extra run neither changes nor replays the key's recorded run, so omit \
+                 {option}. To repair a run, use `once retry`."
+            )))
+        }
+        _ => Ok(()),
     }
 }
 
@@ -185,14 +221,8 @@ impl OnceOptions {
             let named = self.replayed_exit_code.and_then(|_| self.scheduled_time());
             request = request.schedule(schedule.clone()).started_at(named.unwrap_or(self.started));
         }
-        if let Some(time) = self.at {
-            request = request.catch_up(time);
-        }
         if let Some(time) = self.keep {
             request = request.keep(time);
-        }
-        if self.changes_schedule {
-            request = request.change_schedule();
         }
         if self.force {
             request = request.force();
@@ -232,10 +262,9 @@ impl OnceOptions {
         self.schedule.as_ref()?.time_of(self.started).ok()
     }
 
-    /// Returns the start of a call that has a schedule and names no time.
+    /// Returns the start of a call that has a schedule.
     pub(super) fn start(&self) -> Option<Start<'_>> {
-        let schedule = self.schedule.as_ref().filter(|_| self.at.is_none())?;
-        Some(Start { schedule, time: self.started })
+        Some(Start { schedule: self.schedule.as_ref()?, time: self.started })
     }
 
     /// Returns the advice for a run that has not completed.
@@ -256,10 +285,7 @@ impl OnceOptions {
             return repair::changed(name);
         }
         let failure = Failure::from(error);
-        if self.changes_schedule {
-            // Only an interrupted run prevents the change.
-            failure.advise(check_advice(name))
-        } else if self.every.is_some() && self.repair.is_none() {
+        if self.every.is_some() && self.repair.is_none() {
             failure.advise(format!(
                 "The command did not run. The job has a schedule, so replace --every with its \
                  --schedule. To return to an interval, first run `{}`.",

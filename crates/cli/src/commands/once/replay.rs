@@ -122,9 +122,9 @@ pub(super) fn replay(
     Ok(truncated.or(plan.replayed_exit_code).unwrap_or(0))
 }
 
-/// Rejects a call that suggests a skipped run, and explains a change of the schedule.
+/// Rejects a call that suggests a skipped run.
 fn check_call(plan: &OnceOptions, record: &Once, progress: &mut Progress) -> Result<(), Failure> {
-    let start = plan.start().filter(|_| !plan.changes_schedule);
+    let start = plan.start();
     if let Some(cause) = start.and_then(Start::other_dialect) {
         let what = format!("not run: {cause}");
         return Err(Failure::new(Reason::OtherDialect, what).about(&record.name));
@@ -142,14 +142,6 @@ fn check_call(plan: &OnceOptions, record: &Once, progress: &mut Progress) -> Res
             )));
         }
         progress.warn(&what);
-    }
-    if let Some(stored) = record.schedule.as_ref().filter(|_| plan.changes_schedule) {
-        progress.warn(&format!(
-            "the schedule is now '{}' ({}); nothing ran, and the next run is at {}",
-            Printable(&stored.expression),
-            Printable(&stored.zone),
-            text::scheduled_time(text::system_time(stored.next_stamp_ms), &stored.zone)
-        ));
     }
     Ok(())
 }

@@ -7,12 +7,12 @@ use lockkeeper::{Error, RefusedCode, Schedule};
 use lockkeeper_types::schedule::is_equivalent;
 use serde_json::json;
 
-use super::options::check_advice;
 use super::{listing, timing};
 use crate::args::{Global, Output, SetSchedule};
 use crate::connect::target::Target;
 use crate::output;
 use crate::output::exit::Failure;
+use crate::output::hints::{line, with_name};
 use crate::output::text::{self, Printable};
 
 /// The number of times in the preview.
@@ -67,7 +67,9 @@ fn explain(error: Error, name: &str, record: Option<&Once>) -> Failure {
     let token = record.and_then(|record| record.attempts.last().copied());
     match (&error, token) {
         (Error::Refused(it), Some(_)) if it.code == RefusedCode::OtherSchedule => {
-            Failure::from(error).advise(check_advice(name))
+            let check = line(&with_name(&["once", "check"], name, &[]));
+            Failure::from(error)
+                .advise(format!("Nothing ran. `{check}` shows how to repair that run."))
         }
         (Error::Busy { .. } | Error::TimedOut { .. }, _) => {
             Failure::from(error).advise("The job is running. Try again later, or raise --wait.")

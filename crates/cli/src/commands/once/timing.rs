@@ -47,8 +47,7 @@ pub(super) fn parse(options: &ScheduleOptions) -> Result<Option<Schedule>, Failu
         None if expression.contains("TZ=") => Schedule::new(&expression),
         None => Schedule::new(&expression).map(|it| with_tz_conflict(it, text::now_ms())),
     };
-    let schedule = parsed.map_err(usage)?.with_self_repair(options.self_repairing);
-    Ok(Some(schedule.with_start_delay(options.start_delay.unwrap_or_default())))
+    Ok(Some(parsed.map_err(usage)?.with_start_delay(options.start_delay.unwrap_or_default())))
 }
 
 fn usage(error: Error) -> Failure {

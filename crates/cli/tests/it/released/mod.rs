@@ -173,8 +173,16 @@ fn supported_files(name: &str) -> impl Iterator<Item = PathBuf> {
     supported.map(|release| release.file(name))
 }
 
+/// The options that were removed on purpose: the command, the option, and a part of the error's
+/// advice. `CHANGELOG.md` has an upgrade step for each.
+const REMOVED_OPTIONS: [(&str, &str, &str); 3] = [
+    ("lockkeeper once", "--at", "once retry KEY --at TIME"),
+    ("lockkeeper once", "--change-schedule", "once set-schedule KEY"),
+    ("lockkeeper once set-schedule", "--self-repairing", "to each call of the job"),
+];
+
 #[test]
-fn options_of_supported_releases_still_exist() {
+fn options_of_supported_releases_exist_or_name_their_replacement() {
     let home = Home::new();
     let read = |path| fs::read_to_string(path).expect("read the released options");
     let lines: String = supported_files("flags.txt").map(read).collect();
@@ -188,7 +196,14 @@ fn options_of_supported_releases_still_exist() {
         // `once` requires a command, with which this option has always conflicted.
         let is_usable = |it: &&str| (command.get(1), *it) != (Some(&"once"), "--until-signal");
         for option in options.into_iter().filter(is_usable) {
-            assert!(known.contains(&option), "{} no longer has {option}", command.join(" "));
+            let name = command.join(" ");
+            match REMOVED_OPTIONS.iter().find(|it| (it.0, it.1) == (&name, option)) {
+                Some((.., advice)) => {
+                    Finished::run(home.command(&command[1..]).args(["job", option]))
+                        .assert(64, &[advice]);
+                }
+                None => assert!(known.contains(&option), "{name} no longer has {option}"),
+            }
         }
     }
 }
@@ -197,8 +212,9 @@ fn options_of_supported_releases_still_exist() {
 fn configuration_files_of_supported_releases_are_still_accepted() {
     let home = Home::new();
     for file in supported_files("lockkeeper.example.toml") {
-        // The example has no TLS.
-        let mut check = home.command(&["server", "--check", "--insecure", "--config"]);
+        // The example has no TLS, and its data directory does not exist here.
+        let mut check =
+            home.command(&["server", "--check", "--insecure", "--data-dir=.", "--config"]);
         Finished::run(check.arg(file)).assert(0, &[]);
     }
 }
