@@ -68,6 +68,7 @@ impl From<(Cause, Problem)> for Found<'_> {
 #[derive(Clone, Default)]
 pub(super) struct Tally {
     pub(super) causes: Vec<Cause>,
+    pub(super) overdue_count: u64,
     pub(super) is_truncated: bool,
 }
 
@@ -182,6 +183,7 @@ impl Scope {
         let of_servers = self.server_problems(false).await;
         self.diagnose(|this, facts| Tally {
             causes: this.all_problems(facts, of_servers).iter().map(Found::cause).collect(),
+            overdue_count: facts.overdue_count,
             is_truncated: facts.is_truncated,
         })
         .await

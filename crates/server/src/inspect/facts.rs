@@ -44,6 +44,8 @@ pub(super) struct Facts {
     pub(super) waits: HashMap<SessionId, Vec<Wait>>,
     /// The run-once keys that need attention, with the recurring jobs first.
     pub(super) jobs: Vec<JobFinding>,
+    /// The number of overdue jobs, even if `jobs` is truncated.
+    pub(super) overdue_count: u64,
     /// The names of `locks` whose holder is running a recurring job.
     pub(super) running_jobs: HashSet<String>,
     pub(super) restore: Option<RestorePeriod>,
@@ -155,7 +157,9 @@ impl Facts {
         let (mut one_time, mut unrepaired) = (Vec::new(), Vec::new());
         for view in locks.state.monitored_onces(None) {
             let is_recurring = view.every_ms > 0;
-            for found in JobFinding::all(jobs::health(locks, view, long_runs_expected)) {
+            let health = jobs::health(locks, view, long_runs_expected);
+            self.overdue_count += u64::from(health.job.is_overdue);
+            for found in JobFinding::all(health) {
                 let list = match found.cause {
                     Cause::Unrepaired => &mut unrepaired,
                     _ if is_recurring => &mut self.jobs,

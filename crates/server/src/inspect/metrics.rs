@@ -27,6 +27,7 @@ pub(crate) struct ProblemMetrics {
 #[derive(Clone, Default)]
 struct Counts {
     causes: [u64; Cause::ALL.len()],
+    overdue: u64,
     /// When the analysis ended, unless it was truncated.
     complete_at: Option<Instant>,
 }
@@ -47,7 +48,7 @@ impl ProblemMetrics {
             Scope { age_max: AGE_MAX, ..self.inspector.local_scope(Arc::default(), is_ready) };
         let Ok(tally) = scope.tally().await else { return };
         let complete_at = (!tally.is_truncated).then(Instant::now);
-        let mut counts = Counts { complete_at, ..Counts::default() };
+        let mut counts = Counts { complete_at, overdue: tally.overdue_count, ..Counts::default() };
         tally.causes.into_iter().for_each(|cause| counts.causes[cause as usize] += 1);
         *self.latest.lock() = counts;
     }
@@ -68,6 +69,8 @@ impl Collector for ProblemMetrics {
         let is_partial = counts.complete_at.is_none_or(|at| at.elapsed() > AGE_MAX);
         let help = "1 if the analysis behind the problem counts is incomplete or out of date";
         encode_gauge(&mut writer.0, "problems_partial", help, u64::from(is_partial))?;
+        let help = "Periodic run-once keys whose next run is overdue";
+        encode_gauge(&mut writer.0, "once_overdue", help, counts.overdue)?;
         let dropped = self.inspector.history.as_ref().map_or(0, |history| history.dropped());
         writer.counter("history_dropped", "History records that could not be written", dropped)
     }
