@@ -2,7 +2,7 @@
 #
 # The rules assume one scrape job per cluster and a scrape interval of at most 1 minute. Every
 # server reports the metrics with cluster scope, so the rules take their maximum. Rules about locks
-# and runs ignore a server that has not been ready for 2 minutes, because its state is out of date.
+# ignore a server that has not been ready for 2 minutes, because its state is out of date.
 groups:
   - name: lockkeeper-cluster
     rules:
@@ -124,7 +124,9 @@ groups:
             Wait, or run `lockkeeper cluster end-silence` once no old client is running.
 
       - alert: LockkeeperAnalysisPartial
-        expr: min by (job) (lockkeeper_problems_partial) == 1
+        expr: |
+          min by (job) (lockkeeper_problems_partial) == 1
+            or min by (job) (lockkeeper_job_metrics_stale and lockkeeper_ready == 1) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -180,6 +182,31 @@ groups:
           description: >-
             The history queue was full, or a write failed. Locks are not affected, but
             `lockkeeper history` is incomplete on this server. Check its log and its disk.
+
+      - alert: LockkeeperAccessRefused
+        expr: sum by (job) (increase(lockkeeper_access_refused_total[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A client was denied access in the last 15 minutes
+          description: >-
+            A job that is denied from its first call has no record, so no other alert reports it.
+            Search the servers' logs for "request denied", then correct the client's access token
+            or add a rule with `lockkeeper access allow`.
+
+      # Only the server that sent a backup knows of it, and only until it restarts, so the rule
+      # searches earlier samples. The offset gives a new cluster time for its first backup.
+      - alert: LockkeeperBackupOld
+        expr: |
+          time() - max by (job) (max_over_time(lockkeeper_last_backup_timestamp_seconds[25h]))
+              > 25 * 3600
+            and on (job) max_over_time(lockkeeper_last_backup_timestamp_seconds[3d] offset 25h)
+            and on (job) up
+        labels: {severity: warning}
+        annotations:
+          summary: No backup was taken in the last 25 hours
+          description: >-
+            After a restore, every job that may have run since the backup must be checked. Find out
+            why the scheduled backup fails, and take one with `lockkeeper cluster snapshot FILE`.
 
   - name: lockkeeper-locks
     rules:
@@ -281,41 +308,42 @@ groups:
             with `lockkeeper explain`, or with `lockkeeper history --since 15m` if it has been
             released. Use one protocol for all of its clients.
 
-  # The first 100 jobs with a problem are named in the label `key`, and the others share one alert
-  # without it. The totals cover servers that run an earlier release or have no complete analysis.
+  # A recurring job is named in the label `key`. One-time keys share an alert for each `prefix`.
+  #
+  # Only servers with a current scan of the jobs count. While there is none, such as during an
+  # election or a restart, each rule repeats its own alerts, because nothing has repaired the jobs.
   - name: lockkeeper-once
     rules:
       - alert: LockkeeperRunInterrupted
         expr: |
-          max by (job, key) (
+          max by (job, key, prefix) (
             lockkeeper_job_problems{cause="interrupted"}
-              and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
+              and on (job, instance)
+                (lockkeeper_ready == 1 unless lockkeeper_job_metrics_stale == 1)
+            or ALERTS{alertname="LockkeeperRunInterrupted"} and on (job) up
+              unless on (job) (lockkeeper_ready == 1 unless lockkeeper_job_metrics_stale == 1)
           ) > 0
-            or on (job) max by (job) (
-              lockkeeper_once_interrupted
-                and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
-                unless on (job, instance) lockkeeper_problems_partial == 0
-            ) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: '{{ or $labels.key "A run-once job" }} failed or was interrupted'
+          summary: >-
+            {{ with $labels.prefix }}A one-time key under {{ . }}{{ else }}{{
+            or $labels.key "A recurring job" }}{{ end }} failed or was interrupted
           description: >-
             Run `lockkeeper once show KEY` to see how the run ended, and `lockkeeper once check KEY`
-            for the commands that repair it. After a restore, this alert also names jobs
-            whose state is unknown, which may have completed.
+            for the commands that repair it. `lockkeeper once ls --interrupted PREFIX` lists the
+            one-time keys. After a restore, this alert also names jobs whose state is unknown, which
+            may have completed.
 
       - alert: LockkeeperRunOverdue
         expr: |
-          max by (job, key) (
+          max by (job, key, prefix) (
             lockkeeper_job_problems{cause="overdue"}
-              and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
+              and on (job, instance)
+                (lockkeeper_ready == 1 unless lockkeeper_job_metrics_stale == 1)
+            or ALERTS{alertname="LockkeeperRunOverdue"} and on (job) up
+              unless on (job) (lockkeeper_ready == 1 unless lockkeeper_job_metrics_stale == 1)
           ) > 0
-            or on (job) max by (job) (
-              lockkeeper_once_overdue
-                and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
-                unless on (job, instance) lockkeeper_problems_partial == 0
-            ) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -327,28 +355,36 @@ groups:
 
       - alert: LockkeeperRunTooLong
         expr: |
-          max by (job, key) (
+          max by (job, key, prefix) (
             lockkeeper_job_problems{cause="long_run"}
-              and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
+              and on (job, instance)
+                (lockkeeper_ready == 1 unless lockkeeper_job_metrics_stale == 1)
+            or ALERTS{alertname="LockkeeperRunTooLong"} and on (job) up
+              unless on (job) (lockkeeper_ready == 1 unless lockkeeper_job_metrics_stale == 1)
           ) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ or $labels.key "A run-once job" }} is running far longer than usual'
+          summary: >-
+            {{ with $labels.prefix }}A one-time key under {{ . }}{{ else }}{{
+            or $labels.key "A recurring job" }}{{ end }} is running far longer than usual
           description: >-
-            Run `lockkeeper explain KEY` to find its host, and check whether it is stuck. If such
-            runs are normal, add the key to the long_holds_expected setting.
+            Run `lockkeeper explain` to find its host, and check whether it is stuck. If such runs
+            are normal, add the key to the long_holds_expected setting.
 
       - alert: LockkeeperRunUnrepaired
         expr: |
-          max by (job, key) (
+          max by (job, key, prefix) (
             lockkeeper_job_problems{cause="unrepaired"}
-              and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
+              and on (job, instance)
+                (lockkeeper_ready == 1 unless lockkeeper_job_metrics_stale == 1)
+            or ALERTS{alertname="LockkeeperRunUnrepaired"} and on (job) up
+              unless on (job) (lockkeeper_ready == 1 unless lockkeeper_job_metrics_stale == 1)
           ) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ or $labels.key "A run-once job" }} has earlier runs that never completed'
+          summary: '{{ or $labels.key "A recurring job" }} has earlier runs that never completed'
           description: >-
             Run `lockkeeper once check KEY`, and retry each listed time or mark it as completed.
             If a later success makes up for earlier times, call the job with --self-repairing.

@@ -1,11 +1,11 @@
 """Cases for `promtool test rules`.
 
-Each series has one sample per minute, in promtool's notation: `1x9` is ten samples of 1, `0+5x9`
-counts up in steps of 5, and `_` is a missing sample.
+Each series has one sample per step, in promtool's notation: `1x9` is ten samples of 1, `0+5x9`
+counts up in steps of 5, and `_` is a missing sample. A step is 1 minute, unless a case sets it.
 """
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 Series = dict[str, str]
@@ -13,7 +13,7 @@ Series = dict[str, str]
 
 @dataclass
 class Case:
-    """Input series, and the alert's labels at minute 20, or None if it must not be firing."""
+    """Input series, and the alert's labels at step 20, or None if it must not be firing."""
 
     alert: str
     name: str
@@ -21,28 +21,40 @@ class Case:
     labels: str | None
     # Whether the alert must not be pending or firing at any earlier time either.
     is_always_quiet: bool = False
+    # The number of final steps in which the alert must fire without interruption.
+    firing_steps: int = 1
+    step_minutes: int = 1
 
     def write(self, path: Path, rules: Path) -> None:
         """Writes the case as a test file. JSON is valid YAML."""
         selector = f'alertname="Lockkeeper{self.alert}"'
         if self.is_always_quiet:
-            query = f"count_over_time(ALERTS{{{selector}}}[20m])"
+            query = f"count_over_time(ALERTS{{{selector}}}[{20 * self.step_minutes}m])"
         else:
             firing = f'ALERTS{{{selector},alertstate="firing"}}'
             query = f"sum without (alertname, alertstate, severity) ({firing})"
         labels = f'{{job="locks",{self.labels}}}'
         expected = [] if self.labels is None else [{"labels": labels, "value": 1}]
+        times = [f"{(20 - back) * self.step_minutes}m" for back in range(self.firing_steps)]
+        checks = [{"expr": query, "eval_time": time, "exp_samples": expected} for time in times]
+
+        step = f"{self.step_minutes}m"
         inputs = (HEALTHY | self.series).items()
         test = {
-            "interval": "1m",
+            "interval": step,
             "input_series": [{"series": name, "values": values} for name, values in inputs],
-            "promql_expr_test": [{"expr": query, "eval_time": "20m", "exp_samples": expected}],
+            "promql_expr_test": checks,
         }
-        path.write_text(json.dumps({"rule_files": [str(rules)], "tests": [test]}))
+        file = {"rule_files": [str(rules)], "evaluation_interval": step, "tests": [test]}
+        path.write_text(json.dumps(file))
 
 
 def fires(alert: str, name: str, series: Series, labels: str = "") -> Case:
     return Case(alert, f"fires {name}", series, labels)
+
+
+def keeps_firing(alert: str, name: str, series: Series, labels: str) -> Case:
+    return Case(alert, f"fires without interruption {name}", series, labels, firing_steps=15)
 
 
 def quiet(alert: str, name: str, series: Series) -> Case:
@@ -94,17 +106,76 @@ def server_cases(alert: str, cause: str) -> list[Case]:
 
 def job_cases(alert: str, cause: str) -> list[Case]:
     """Returns the cases for an alert that names a job."""
-    named = metric("job_problems", "1x20", f'key="nightly",cause="{cause}"')
-    other = metric("job_problems", "1x20", 'key="nightly",cause="other"')
+
+    def problem(values: str, servers: str = "abc") -> Series:
+        return metric("job_problems", values, f'{NIGHTLY},cause="{cause}"', servers)
+
+    lasting = problem("1x20")
+    other = metric("job_problems", "1x20", f'{NIGHTLY},cause="other"')
+    election = metric("ready", "1x9 0x1 1x8")
+    leader_dies = (
+        election
+        | metric("ready", "1x9 stale", servers="a")
+        | metric("up", "1x9 0x10", servers="a")
+        | problem("1x9 stale", "a")
+    )
+    # The servers are down from step 8 to 14, and are ready one step before their first scan.
+    outage = (
+        metric("up", "1x7 0x6 1x5")
+        | metric("ready", "1x7 stale _x6 0 1x4")
+        | metric("job_metrics_stale", "0x7 stale _x6 1x1 0x3")
+    )
+    removed = metric("up", "1x9 stale") | metric("ready", "1x9 stale")
     return [
-        fires(alert, "with the key", named | metric(f"once_{cause}", "1x20"), 'key="nightly"'),
+        keeps_firing(alert, "with the key", lasting | other, NIGHTLY),
+        keeps_firing(alert, "while the leader dies", lasting | leader_dies, NIGHTLY),
+        keeps_firing(
+            alert, "while all servers restart", problem("1x7 stale _x8 1x3") | outage, NIGHTLY
+        ),
+        resolves(alert, "after a repair", problem("1x19 stale")),
+        resolves(alert, "if the job is repaired after a restart", problem("1x7 stale") | outage),
+        resolves(alert, "after the scrape job is removed", problem("1x9 stale") | removed),
         quiet(alert, "for other causes", other),
+        quiet(alert, "if it was quiet before an outage", outage),
+        quiet(
+            alert,
+            "if only a partitioned server reports it",
+            problem("1x20", "c") | metric("ready", "0x20", servers="c"),
+        ),
+        quiet(
+            alert,
+            "if only a stale scan reports it",
+            problem("1x20", "c") | metric("job_metrics_stale", "1x20", servers="c"),
+        ),
     ]
+
+
+def backup_cases() -> list[Case]:
+    """Returns the cases for the age of the last backup. Each covers 40 hours."""
+
+    def backups(values: str, servers: str = "abc") -> Series:
+        return metric("last_backup_timestamp_seconds", values, servers=servers)
+
+    alert, none, hour = "BackupOld", backups("0x20"), 3600
+    cases = [
+        fires(alert, "if there never was a backup", none),
+        fires(alert, "after 26 hours", none | backups(f"0x6 {14 * hour}x13", "a")),
+        resolves(alert, "after a backup", none | backups(f"0x19 {40 * hour}", "b")),
+        resolves(alert, "after the scrape job is removed", none | metric("up", "1x18 stale")),
+        quiet(alert, "for a new cluster", backups("_x10 0x10")),
+        quiet(
+            alert,
+            "if the server that sent the backup has restarted",
+            none | backups(f"0x7 {16 * hour} 0x11", "a"),
+        ),
+    ]
+    return [replace(case, step_minutes=120) for case in cases]
 
 
 HEALTHY = (
     metric("up", "1x20")
     | metric("ready", "1x20")
+    | metric("job_metrics_stale", "0x20")
     | metric("log_fsyncs_total", "1000+10x20")
     | metric("raft_voters", "3x20")
     | metric("raft_voters_reached", "3x20")
@@ -121,6 +192,8 @@ C_RETURNS = (
 )
 EXPIRED = 'class="jobs",reason="expired"'
 JOBS = 'class="jobs"'
+NIGHTLY = 'key="nightly"'
+FAILED_PAYMENTS = metric("job_problems", "_x8 150x12", 'prefix="pay/",cause="interrupted"')
 
 CASES = [
     fires("NoQuorum", "if no server is ready", metric("ready", "1x9 0x10")),
@@ -221,6 +294,12 @@ CASES = [
         "if one server has a complete analysis",
         metric("problems_partial", "1x20") | metric("problems_partial", "0x20", servers="a"),
     ),
+    fires("AnalysisPartial", "if all job scans are stale", metric("job_metrics_stale", "1x20")),
+    quiet(
+        "AnalysisPartial",
+        "if job scans are stale without a quorum",
+        metric("job_metrics_stale", "1x20") | metric("ready", "0x20"),
+    ),
     fires("LockLost", "after a loss", lost("0x14 1x5"), EXPIRED),
     fires("LockLost", "if a new series starts at 1", lost("_x15 1x5"), EXPIRED),
     fires(
@@ -250,8 +329,27 @@ CASES = [
         | metric("problems", "1x20", 'cause="name_collision"'),
     ),
     quiet("NameCollision", "after a restart", metric("name_collisions_total", "2x14 0x5")),
-    *gauge_cases("RunInterrupted", "once_interrupted"),
-    *gauge_cases("RunOverdue", "once_overdue"),
+    fires("AccessRefused", "after a denial", metric("access_refused_total", "0x9 1x10", "", "b")),
+    fires(
+        "AccessRefused",
+        "for a denial after a restart",
+        metric("access_refused_total", "7x9 1x10", servers="b"),
+    ),
+    resolves("AccessRefused", "after 15 minutes", metric("access_refused_total", "0x2 1x17")),
+    quiet("AccessRefused", "after a restart", metric("access_refused_total", "4x14 0x5")),
+    *backup_cases(),
+    fires("RunInterrupted", "once for 150 one-time keys", FAILED_PAYMENTS, 'prefix="pay/"'),
+    keeps_firing(
+        "RunUnrepaired",
+        "while 150 one-time keys fail",
+        metric("job_problems", "1x20", f'{NIGHTLY},cause="unrepaired"') | FAILED_PAYMENTS,
+        NIGHTLY,
+    ),
+    fires(
+        "RunOverdue",
+        "without a key for the jobs beyond the limit",
+        metric("job_problems", "3x20", 'cause="overdue"'),
+    ),
     *job_cases("RunInterrupted", "interrupted"),
     *job_cases("RunOverdue", "overdue"),
     *job_cases("RunTooLong", "long_run"),
