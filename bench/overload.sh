@@ -62,6 +62,7 @@ for id in $(seq "$SERVERS"); do
 done
 url=${url%,}
 for id in $(seq "$SERVERS"); do
+  mkdir -p "$scratch/$id"
   LOCKKEEPER_LOG=warn "${on_servers[@]}" chrt -r 10 "$lockkeeper" server --data-dir "$scratch/$id" --id "$id" --cluster "$cluster" \
     --insecure --listen "127.0.0.1:${ports[id - 1]}" --listen-peer "127.0.0.1:${ports[SERVERS + id - 1]}" >"$scratch/$id.log" 2>&1 &
   servers+=($!)

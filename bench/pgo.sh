@@ -36,6 +36,7 @@ finish() {
 trap finish EXIT
 url=unix:$scratch/socket
 start() {
+  mkdir -p "$scratch/data"
   LOCKKEEPER_LISTEN_UNIX=$scratch/socket "$work/lockkeeper-counting" server --insecure \
     --data-dir "$scratch/data" --listen 127.0.0.1:0 >"$scratch/log" 2>&1 &
   server=$!

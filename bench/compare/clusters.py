@@ -162,6 +162,7 @@ class Lockkeeper(Cluster):
         self.size, self.wrapper = size, wrapper
 
     def command(self, server: int) -> list[str]:
+        self.data(server).mkdir(exist_ok=True)
         settings = flags(
             id=server + 1,
             data_dir=self.data(server),

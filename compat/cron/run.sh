@@ -45,6 +45,7 @@ start_servers() {
   lockkeeper cert new "$work/cluster.pem" > /dev/null
   for id in 1 2 3; do
     add_host "server$id" "10.0.$id.1"
+    mkdir -p "$work/data$id"
     ip netns exec "server$id" lockkeeper server --id $id --data-dir "$work/data$id" \
       --listen "10.0.$id.1:2379" --listen-peer "10.0.$id.1:2380" --cluster $cluster \
       --tls "$work/cluster.pem" 2> "$work/server$id.log" &

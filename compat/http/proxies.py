@@ -57,6 +57,7 @@ def receive(connection: HTTPSConnection, status: int = 200) -> Json:
 
 
 def start_server(node: int) -> Process:
+    Path(str(node)).mkdir(exist_ok=True)
     members = ",".join(f"{it}=127.0.{it}.1:2380" for it in NODES)
     return start(
         f"server-{node}",

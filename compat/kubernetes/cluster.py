@@ -75,6 +75,7 @@ class Cluster:
         self.start_api_server()
 
     def start_member(self, member):
+        (self.directory / f"data-{member}").mkdir(mode=0o700, exist_ok=True)
         # Lockkeeper accepts etcd's flags when it runs under the name etcd.
         arguments = [
             "etcd",

@@ -8,6 +8,7 @@ free_ports() { python3 "$(dirname "$0")/../../bench/ports.py" "$1"; }
 
 # start_server CLIENT_PORT PEER_PORT [OPTION...]: serves $work/data in the background.
 start_server() {
+  mkdir -p "$work/data"
   "$lockkeeper" server --insecure --id 1 --data-dir "$work/data" \
     --listen "127.0.0.1:$1" --listen-peer "127.0.0.1:$2" "${@:3}" &
   export LOCKKEEPER_URL=lockkeeper://127.0.0.1:$1

@@ -12,6 +12,7 @@
 . "$(dirname "$0")/add-common.sh"
 
 read -r client peer old_client old_peer < <(free_ports 4)
+mkdir "$work/old"
 old=("$lockkeeper" server --insecure --id 1 --data-dir "$work/old"
   --listen "127.0.0.1:$old_client" --listen-peer "127.0.0.1:$old_peer")
 

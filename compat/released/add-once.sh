@@ -13,6 +13,7 @@ git -C "$root" archive "$commit" | tar -x --touch -C "$work"
 install -D "$here/store_once.rs" "$work/crates/lockkeeper/examples/store_once.rs"
 
 read -r client peer < <(python3 "$root/bench/ports.py" 2)
+mkdir "$work/once"
 "$lockkeeper" server --insecure --id 1 --data-dir "$work/once" \
   --listen "127.0.0.1:$client" --listen-peer "127.0.0.1:$peer" &
 server=$!

@@ -12,6 +12,7 @@ trap 'kill_server; rm -rf "$work"' EXIT
 
 read -r client peer < <(python3 "$(dirname "$0")/../../bench/ports.py" 2)
 "$lockkeeper" cert new "$work/cluster.pem"
+mkdir "$work/data"
 "$lockkeeper" server --id 1 --etcd --data-dir "$work/data" --tls "$work/cluster.pem" \
   --listen "127.0.0.1:$client" --listen-peer "127.0.0.1:$peer" &
 server=$!

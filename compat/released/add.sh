@@ -38,6 +38,7 @@ walk([])
 P
 
 client=$(free_port) zookeeper=$(free_port) peer=$(free_port)
+mkdir "$work/data"
 "$lockkeeper" server --insecure --id 1 --data-dir "$work/data" --listen "127.0.0.1:$client" --listen-peer "127.0.0.1:$peer" \
   --zookeeper "127.0.0.1:$zookeeper" > "$work/log" 2>&1 &
 server=$! pids+=($!)

@@ -124,8 +124,10 @@ class Services(contextlib.ExitStack):
         members = ",".join(f"{at + 1}=127.0.0.1:{self.ports[at + 3]}" for at in range(size))
         servers = []
         for at in range(size):
+            data_dir = self.directory.absolute() / f"{data}-{at}"
+            data_dir.mkdir(exist_ok=True)
             command = [self.server, "server", f"--id={at + 1}", f"--cluster={members}"]
-            command += [f"--data-dir={self.directory.absolute() / f'{data}-{at}'}"]
+            command += [f"--data-dir={data_dir}"]
             command += [f"--listen=127.0.0.1:{self.ports[at]}", "--insecure"]
             command += [f"--listen-peer=127.0.0.1:{self.ports[at + 3]}"]
             servers.append(self.spawn(f"server-{at}", command, **options))

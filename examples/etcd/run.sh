@@ -14,6 +14,7 @@ trap '[ -z "$server" ] || kill $server; wait; rm -rf "$work"' EXIT
 go test -vet=all -c -o "$work/tests" .
 read -r clients peers < <(python3 ../../bench/ports.py 2)
 export ENDPOINT=http://127.0.0.1:$clients
+mkdir "$work/data"
 (exec -a etcd "$program" --data-dir "$work/data" --listen-peer-urls "http://127.0.0.1:$peers" \
   --initial-advertise-peer-urls "http://127.0.0.1:$peers" --initial-cluster "default=http://127.0.0.1:$peers" \
   --listen-client-urls "$ENDPOINT" --advertise-client-urls "$ENDPOINT") 2> "$work/log" &

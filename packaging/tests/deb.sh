@@ -107,6 +107,7 @@ inside systemctl enable --now lockkeeper
 passed "the first server of a new cluster starts without a quorum"
 
 for id in 2 3; do
+  inside mkdir "/root/data$id"
   inside systemd-run --quiet --unit "peer$id" lockkeeper server --id "$id" \
     --config /etc/lockkeeper/lockkeeper.toml --data-dir "/root/data$id" \
     --listen "192.0.2.1:237$id" --listen-peer "192.0.2.1:238$id" --advertise-peer "peer:238$id"

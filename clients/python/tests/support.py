@@ -102,6 +102,7 @@ class Server:
     def __init__(self, directory, *args):
         log = directory / "log"
         self._socket_url = f"unix:{directory}/data/admin.sock" if "--tls" in args else None
+        (directory / "data").mkdir(exist_ok=True)
         command = [BINARY, "server", "--data-dir", directory / "data", *args]
         if "--tls" not in args:
             command.append("--insecure")

@@ -1,4 +1,5 @@
 // Runs three servers in separate network namespaces, which the bridge of network.sh connects.
+import { mkdir } from "node:fs/promises";
 import { Server } from "./server.js";
 import { waitFor } from "./wait.js";
 
@@ -24,6 +25,7 @@ export class Cluster extends Server {
   }
 
   async #startServer(id) {
+    await mkdir(`${this.directory}/${id}`, { recursive: true });
     const members = IDS.map((it) => `${it}=${this.host(it)}:2380`).join();
     const script = 'echo isolated && read -r _ && exec "$@"';
     const server = this.spawn(["unshare", "--net", "sh", "-c", script, "sh", "lockkeeper", "server",

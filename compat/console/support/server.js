@@ -1,7 +1,7 @@
 // Runs a server with TLS and access tokens, and the commands that use it.
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtemp, rm } from "node:fs/promises";
+import { mkdir, mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { promisify } from "node:util";
 import { waitFor } from "./wait.js";
@@ -15,6 +15,7 @@ export class Server {
   static async start(t, flags = [], env = {}) {
     const server = new Server();
     await server.prepare(t, env);
+    await mkdir(server.directory + "/data");
     server.process = server.spawn(["lockkeeper", "server", "--data-dir", server.directory + "/data",
       "--listen", "127.0.0.1:0", "--listen-peer", "127.0.0.1:0", "--tls", "cluster.pem", ...flags]);
     const [, address] = await server.process.printed(/serving clients.*addresses=([\d.:]+)/);

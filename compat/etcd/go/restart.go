@@ -65,6 +65,7 @@ func (t *T) server(tokenTTL int) (*server, *clientv3.Client) {
 	s := &server{port: port(a), peerPort: port(b), dir: dir, tokenTTL: tokenTTL}
 	a.Close()
 	b.Close()
+	ok(os.Mkdir(s.dir+"/data", 0o700))
 	s.log = must(os.Create(s.dir + "/log"))
 	t.end = append(t.end, func() {
 		defer s.log.Close()

@@ -85,6 +85,10 @@ func freeURLs(t testing.TB) (string, string) {
 }
 
 func start(t testing.TB, config *embed.Config, clientURL, peerURL string) {
+	if err := os.MkdirAll(config.Dir+"/data", 0o700); err != nil {
+		t.Fatal(err)
+	}
+
 	server := exec.Command(os.Getenv("SERVER_BIN"),
 		"--data-dir="+config.Dir+"/data",
 		"--listen-client-urls="+clientURL,

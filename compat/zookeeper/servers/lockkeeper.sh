@@ -12,7 +12,7 @@ asked() {
     sed -n "s/^\(zookeeper\.\)\?$1=//p" | tail -1
 }
 
-mkdir -p "$SRV_DIR"
+mkdir -p "$SRV_DIR/data"
 set_to ID "${SRV_ID:-1}"
 set_to DATA_DIR "$SRV_DIR/data"
 set_to LISTEN_UNIX "$SRV_DIR/lockkeeper.sock"

@@ -91,6 +91,10 @@ func (s *Server) NativeAddress() string {
 }
 
 func (c *Cluster) lockkeeperArguments(id int, s *Server) ([]string, error) {
+	if err := os.MkdirAll(s.directory, 0o700); err != nil {
+		return nil, err
+	}
+
 	var members []string
 	for i, member := range c.Servers {
 		members = append(members, fmt.Sprintf("%d=%s", i+1, loopback(member.raftPort)))

@@ -180,8 +180,9 @@ final class TestServer implements AutoCloseable {
     }
 
     private boolean launch() throws Exception {
+        Path data = Files.createDirectories(directory.resolve("data"));
         List<String> command = new ArrayList<>(List.of(binary(), "server", "--data-dir",
-            directory.resolve("data").toString(), "--listen", address(),
+            data.toString(), "--listen", address(),
             "--listen-peer", "127.0.0.1:" + peerPort));
         command.addAll(options);
         if (!options.contains("--tls")) {
