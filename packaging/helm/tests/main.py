@@ -41,7 +41,7 @@ def main(binary: str) -> None:
     directory = Path(tempfile.mkdtemp(prefix="lockkeeper-helm-"))
     print(f"logs, which are kept after a failure: {directory}")
     hosts.create_bridge()
-    programs = {name: name for name in ("sh", "cp", "sleep")}
+    programs = {name: name for name in ("sh", "cp", "mkdir", "sleep")}
     hosts.create_root(directory / "image", {"lockkeeper": binary, **programs})
     package = Path(__file__).parents[1] / "package.sh"
     plane = ControlPlane(binary, directory)

@@ -58,7 +58,8 @@ class Pod:
 
     def _run(self) -> None:
         for spec in self._spec.get("initContainers", []):
-            assert self._run_container(spec) == 0, f"init container failed: see {self.log}"
+            code = self._run_container(spec)
+            assert code == 0 or self.is_stopping.is_set(), f"init container failed: see {self.log}"
         (spec,) = self._spec["containers"]
         code = self._run_container(spec)
         while self._spec["restartPolicy"] == "Always":

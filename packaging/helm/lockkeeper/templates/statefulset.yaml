@@ -26,6 +26,7 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
+        kubectl.kubernetes.io/default-container: lockkeeper
         checksum/settings: {{ include "lockkeeper.settings" . | sha256sum | quote }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
@@ -70,6 +71,25 @@ spec:
           labelSelector:
             matchLabels:
               {{- include "lockkeeper.selector" . | nindent 14 }}
+      # The server does not create its data directory, in case its disk is missing. A pod starts
+      # only with its volume mounted, so the directory can be created here.
+      initContainers:
+        - name: create-data-dir
+          image: {{ printf "%s:%s" .Values.image.repository $tag | quote }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command: [mkdir, -p, /var/lib/lockkeeper/data]
+          {{- with .Values.resources }}
+          resources:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          terminationMessagePolicy: FallbackToLogsOnError
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/lockkeeper}
       containers:
         - name: lockkeeper
           image: {{ printf "%s:%s" .Values.image.repository $tag | quote }}
