@@ -176,6 +176,8 @@ impl Call {
         let dialect = match self.schedule.dialect() {
             Dialect::Cron => Dialect::Kubernetes,
             Dialect::Kubernetes => Dialect::Cron,
+            // No other scheduler has its syntax.
+            Dialect::Systemd => return None,
         };
         let other = Self::new(&self.schedule.in_dialect(dialect)?, self.started_ms).ok()?;
         let at_ms = other.times.at_stamp_ms;

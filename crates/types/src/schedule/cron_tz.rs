@@ -6,7 +6,7 @@
 
 use jiff::tz::TimeZone;
 
-use super::Schedule;
+use super::{Dialect, Schedule};
 use crate::error::Error;
 
 /// Describes how `CRON_TZ` contradicts the default zone of `schedule`, if it does.
@@ -37,9 +37,10 @@ pub fn with_tz_conflict(schedule: Schedule, now_ms: u64) -> Schedule {
     {
         return schedule;
     }
+    let scheduler = if schedule.dialect() == Dialect::Systemd { "systemd" } else { "cron" };
     let conflict = format!(
-        "TZ selects the zone {}, but cron starts jobs by /etc/localtime, which gives other times. \
-         Specify the zone that your scheduler uses with --tz",
+        "TZ selects the zone {}, but {scheduler} starts jobs by /etc/localtime, which gives other \
+         times. Specify the zone that your scheduler uses with --tz",
         schedule.zone_name.escape_debug()
     );
     Schedule { zone_conflict: Some(conflict.into()), ..schedule }

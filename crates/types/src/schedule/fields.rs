@@ -9,6 +9,8 @@ use croner::parser::{CronParser, Seconds, Year};
 use croner::{CronComponent, CronPattern, Weekday};
 use jiff::civil::Date;
 
+use super::on_calendar::{self, CalendarDays};
+
 /// The name and the range of each field. The last value is where `5/15` ends in Kubernetes.
 const KINDS: [(&str, &str, u8); 5] = [
     ("minute", "0-59", 59),
@@ -31,6 +33,10 @@ pub enum Dialect {
     /// An expression that only Kubernetes accepts, such as `0 3 ? * 1` or `5/15 * * * *`, has this
     /// dialect without a prefix.
     Kubernetes,
+    /// A systemd timer. The expression is the value of `OnCalendar=`, such as `Mon..Fri 22:30`. At
+    /// a daylight saving change, a time that does not exist is skipped, and a repeated time matches
+    /// only the first time.
+    Systemd,
 }
 
 impl fmt::Display for Dialect {
@@ -38,6 +44,7 @@ impl fmt::Display for Dialect {
         f.write_str(match self {
             Self::Cron => "cron",
             Self::Kubernetes => "kubernetes",
+            Self::Systemd => "systemd",
         })
     }
 }
@@ -48,18 +55,26 @@ pub(super) struct Fields {
     pub(super) second: i8,
     pub(super) minutes: Vec<i8>,
     pub(super) hours: Vec<i8>,
-    months: Vec<i8>,
-    /// Each day field has a pattern of its own, because the dialects combine them differently.
-    days: CronPattern,
-    weekdays: CronPattern,
-    /// Whether a day must match both day fields, because one of them counts as unrestricted.
-    needs_both_days: bool,
+    pub(super) months: Vec<i8>,
+    pub(super) days: Days,
     /// Whether the times follow the wall clock through a daylight saving change.
     pub(super) follows_clock: bool,
 }
 
-/// Splits an expression into the dialect and the zone that its prefixes name, and the rest. Quotes
-/// are dropped, because they remain in the arguments of a container.
+/// The days that an expression matches in each of its months.
+pub(super) enum Days {
+    /// Each day field has a pattern of its own, because the dialects combine them differently.
+    Crontab {
+        days: Box<CronPattern>,
+        weekdays: Box<CronPattern>,
+        /// Whether a day must match both day fields, because one of them counts as unrestricted.
+        needs_both: bool,
+    },
+    Systemd(CalendarDays),
+}
+
+/// Splits an expression into the dialect and the zone that it names, and the rest. Quotes are
+/// dropped, because they remain in the arguments of a container.
 pub(super) fn split_prefixes(expression: &str) -> (Option<Dialect>, Option<&str>, &str) {
     fn bare(text: &str) -> &str {
         text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '"' | '\''))
@@ -67,11 +82,17 @@ pub(super) fn split_prefixes(expression: &str) -> (Option<Dialect>, Option<&str>
     let named = expression.split_once(':').and_then(|(name, rest)| {
         match &*bare(name).to_ascii_lowercase() {
             "kubernetes" => Some((Dialect::Kubernetes, rest)),
+            "systemd" => Some((Dialect::Systemd, rest)),
             "cron" | "cronie" | "debian" => Some((Dialect::Cron, rest)),
             _ => None,
         }
     });
     let (dialect, rest) = (named.map(|it| it.0), bare(named.map_or(expression, |it| it.1)));
+    if dialect == Some(Dialect::Systemd) {
+        let (zone, rest) = on_calendar::split_zone(rest);
+        return (dialect, zone, rest);
+    }
+
     let zoned = rest.strip_prefix("CRON_TZ=").or_else(|| rest.strip_prefix("TZ="));
     match zoned.and_then(|text| text.split_once(char::is_whitespace)) {
         Some((zone, rest)) => (dialect, Some(zone), rest),
@@ -194,6 +215,15 @@ fn invalid_field(parser: &CronParser, expression: &str, dialect: Dialect) -> Opt
 impl Fields {
     /// Parses an expression whose fields are separated by single spaces.
     pub(super) fn parse(expression: &str, named: Option<Dialect>) -> Result<Self, String> {
+        if named == Some(Dialect::Systemd) {
+            return on_calendar::parse(expression);
+        }
+        if on_calendar::parse(on_calendar::split_zone(expression).1).is_ok() {
+            return Err("for the OnCalendar= expression of a timer, begin it with \"systemd:\" \
+                        (--dialect systemd on the command line)"
+                .to_owned());
+        }
+
         check_form(expression)?;
         let (second, expression) = split_second(expression)?;
         let dialect =
@@ -221,7 +251,7 @@ impl Fields {
         second.map_or(Ok(()), |_| check_after_second(expression))?;
         let alone =
             |days: &str, weekdays: &str| match parser.parse(&format!("0 0 {days} * {weekdays}")) {
-                Ok(cron) => Ok(cron.pattern),
+                Ok(cron) => Ok(Box::new(cron.pattern)),
                 Err(error) => Err(error.to_string()),
             };
         let is_star = |index| {
@@ -229,42 +259,50 @@ impl Fields {
             let is_one = |step: &str| step.trim_start_matches('0') == "1";
             let is_all = |entry: &str| entry == "*" || entry.strip_prefix("*/").is_some_and(is_one);
             match dialect {
-                Dialect::Cron => field.starts_with('*'),
                 Dialect::Kubernetes => field.split(',').any(is_all),
+                _ => field.starts_with('*'),
             }
         };
         let values = |field: &CronComponent| -> Vec<i8> {
             field.values().into_iter().filter_map(|value| i8::try_from(value).ok()).collect()
         };
-        let fields = Self {
+
+        let (months, days) = (values(&pattern.months), alone(field(2), "*")?);
+        let needs_both = is_star(2) || is_star(4);
+        let exists = |month: &i8| {
+            let mut dates = (1..=31).filter_map(|day| Date::new(2000, *month, day).ok());
+            dates.any(|date| is_match(&days, date))
+        };
+        if needs_both && !months.iter().any(exists) {
+            return Err("none of its months has such a day".to_owned());
+        }
+
+        Ok(Self {
             dialect,
             second: second.unwrap_or(0),
             minutes: values(&pattern.minutes),
             hours: values(&pattern.hours),
-            months: values(&pattern.months),
-            days: alone(field(2), "*")?,
-            weekdays: alone("*", field(4))?,
-            needs_both_days: is_star(2) || is_star(4),
+            months,
+            days: Days::Crontab { days, weekdays: alone("*", field(4))?, needs_both },
             follows_clock: dialect == Dialect::Kubernetes || is_star(0) || is_star(1),
-        };
-        let exists = |month: &i8| {
-            let mut dates = (1..=31).filter_map(|day| Date::new(2000, *month, day).ok());
-            dates.any(|date| is_match(&fields.days, date))
-        };
-        if fields.needs_both_days && !fields.months.iter().any(exists) {
-            return Err("none of its months has such a day".to_owned());
-        }
-        Ok(fields)
+        })
+    }
+
+    /// Returns whether a time that a daylight saving change skips runs at the end of the gap.
+    pub(super) fn runs_after_gap(&self) -> bool {
+        self.dialect == Dialect::Cron && !self.follows_clock
     }
 
     pub(super) fn matches(&self, date: Date) -> bool {
-        let fields = [&self.days, &self.weekdays];
-        let is_day = |pattern: &&CronPattern| is_match(pattern, date);
         self.months.contains(&date.month())
-            && if self.needs_both_days {
-                fields.iter().all(is_day)
-            } else {
-                fields.iter().any(is_day)
+            && match &self.days {
+                Days::Crontab { days, weekdays, needs_both: true } => {
+                    is_match(days, date) && is_match(weekdays, date)
+                }
+                Days::Crontab { days, weekdays, needs_both: false } => {
+                    is_match(days, date) || is_match(weekdays, date)
+                }
+                Days::Systemd(days) => days.matches(date),
             }
     }
 }

@@ -1,4 +1,4 @@
-//! Calendar schedules in crontab syntax, and the scheduled times that they describe.
+//! Calendar schedules in crontab or systemd syntax, and the scheduled times that they describe.
 //!
 //! Servers search for times on behalf of their clients, so every search is bounded for any input.
 //! It expands at most a week at a time, and stops when it has found the times that it needs.
@@ -6,6 +6,7 @@
 mod call;
 mod cron_tz;
 mod fields;
+mod on_calendar;
 #[cfg(test)]
 mod tests;
 
@@ -58,6 +59,7 @@ const WEEK_MS: u64 = 7 * DAY_MS;
 /// starts with `*`, the schedule follows the clock, so it also matches in the repeated hour.
 ///
 /// An expression that starts with `kubernetes:` follows the [rules of a CronJob](Dialect) instead.
+/// After `systemd:`, it is the `OnCalendar=` expression of a [timer](Dialect::Systemd).
 ///
 /// ```
 /// # use lockkeeper_types::schedule::Schedule;
@@ -113,7 +115,7 @@ impl Schedule {
     /// # Errors
     ///
     /// [`Error::Config`] if the expression is invalid or never matches, if the zone is unknown, or
-    /// if the expression starts with a `CRON_TZ=` that names another zone.
+    /// if the expression names another zone.
     pub fn in_zone(expression: &str, zone: &str) -> Result<Self, Error> {
         let name = zone.trim();
         let zone = zone_named(name)?;
@@ -136,8 +138,8 @@ impl Schedule {
         let fields = Fields::parse(&text, named)
             .map_err(|why| Error::Config(format!("invalid schedule {text:?}: {why}")))?;
         let expression = match named {
-            Some(Dialect::Kubernetes) => format!("{}: {text}", Dialect::Kubernetes),
-            _ => text,
+            Some(Dialect::Cron) | None => text,
+            Some(dialect) => format!("{dialect}: {text}"),
         };
         let (fields, start_delay) = (Arc::new(fields), Duration::ZERO);
         Ok(Self {
@@ -175,7 +177,7 @@ impl Schedule {
         self.start_delay
     }
 
-    /// Returns the schedule in crontab syntax, with the prefix `kubernetes:` if it was given.
+    /// Returns the expression, with the prefix `kubernetes:` or `systemd:` if it was given.
     #[must_use]
     pub fn expression(&self) -> &str {
         &self.expression
@@ -294,7 +296,7 @@ impl Schedule {
         times.range(start_ms..=end_ms).copied().collect()
     }
 
-    /// Returns the instants at which cron starts a job for a time on the wall clock.
+    /// Returns the instants at which the scheduler starts a job for a time on the wall clock.
     fn instants(&self, date: Date, hour: i8, minute: i8) -> [Option<Timestamp>; 2] {
         let time = date.at(hour, minute, self.fields.second, 0);
         match self.zone.to_ambiguous_timestamp(time).offset() {
@@ -303,7 +305,7 @@ impl Schedule {
                 before.to_timestamp(time).ok(),
                 after.to_timestamp(time).ok().filter(|_| self.fields.follows_clock),
             ],
-            AmbiguousOffset::Gap { .. } if self.fields.follows_clock => [None, None],
+            AmbiguousOffset::Gap { .. } if !self.fields.runs_after_gap() => [None, None],
             AmbiguousOffset::Gap { after, .. } => {
                 let before_gap = after.to_timestamp(time).ok();
                 let change = before_gap.and_then(|instant| self.zone.following(instant).next());
@@ -365,6 +367,12 @@ pub fn is_equivalent(schedule: &Schedule, expression: &str, zone: &str, from_ms:
     let zone = zone_named(zone).unwrap_or_else(|_| schedule.zone.clone());
     let other = Schedule::with_zone(expression, String::new(), zone);
     other.is_ok_and(|other| schedule.has_times_of(&other, from_ms))
+}
+
+/// Returns whether an expression names its own zone.
+#[must_use]
+pub fn names_zone(expression: &str) -> bool {
+    split_prefixes(expression).1.is_some()
 }
 
 /// Looks up a zone by its IANA name, or parses a POSIX rule such as `CET-1CEST,M3.5.0,M10.5.0/3`.

@@ -96,6 +96,15 @@ fn invalid_schedules_are_rejected_with_their_cause() {
         ("CRON_TZ=Asia/Tokyo 0 3 * * *", "names the zone"),
         ("0 3 * * 1#6", "the day of week field"),
         ("0 3 30 2 *", "such a day"),
+        ("Mon..Fri 03:00 UTC", "--dialect systemd"),
+        ("systemd: 0 3 * * *", "the value of OnCalendar="),
+        ("systemd: *:*/5", "the minute (0-59) is \"*/5\""),
+        ("systemd: 2027-*-* 03:00", "some years"),
+        ("systemd: *:*:0/10", "a single whole number"),
+        ("systemd: 03:00:00.5", "a single whole number"),
+        ("systemd: @1800000000", "a timestamp"),
+        ("systemd: 03:00 CET", "abbreviation"),
+        ("systemd: 03:00 Asia/Tokyo", "names the zone"),
         (&"0,".repeat(500), "at most 400 bytes"),
     ] {
         let error = Schedule::in_zone(expression, "UTC").unwrap_err().to_string();
@@ -123,6 +132,63 @@ fn arbitrary_expressions_are_rejected_or_have_times() {
             assert!(times_around(&schedule, ms("2027-01-01T00:00Z")).is_ok(), "{expression}");
         }
     }
+}
+
+#[test]
+fn arbitrary_timer_expressions_are_rejected_or_have_times() {
+    let parts = [
+        "*",
+        "1",
+        "2",
+        "1..9/4",
+        "7/3",
+        "2,12",
+        "29",
+        "31",
+        "0",
+        "",
+        "..",
+        "5..",
+        "1/0",
+        "*/2",
+        "ß",
+        "65535/65535",
+        "0..65535",
+        "65536",
+        "@",
+        "-",
+        "~",
+        ":",
+        " ",
+        "mon",
+        "UTC",
+    ];
+    let shapes = ["_:_", "_-_", "_~_ _:_:_", "Mon _-_-_ _:_", "sat..sun,_ _~_", "___", "_ _"];
+    let (mut seed, mut accepted) = (1_u64, 0);
+    for shape in shapes.iter().cycle().take(3_000) {
+        let mut part = || {
+            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            let (index, is_simple) = (usize::try_from(seed >> 40).unwrap(), seed >> 62 > 0);
+            parts[index % if is_simple { 8 } else { parts.len() }]
+        };
+        let fill = |c: char| if c == '_' { part().to_owned() } else { c.to_string() };
+        let expression = format!("systemd: {}", shape.chars().map(fill).collect::<String>());
+        let Ok(schedule) = Schedule::in_zone(&expression, "UTC") else { continue };
+
+        // Other clients parse the stored expression.
+        let stored = Schedule::in_zone(schedule.expression(), schedule.zone()).unwrap();
+        let times = |it| times_around(it, ms("2027-01-01T00:00Z")).unwrap();
+        assert_eq!(times(&stored), times(&schedule), "{expression}");
+        accepted += 1;
+    }
+    assert!(accepted > 300, "{accepted}");
+}
+
+#[test]
+fn timer_expression_can_name_its_zone() {
+    let tokyo = Schedule::new("SystemD: 'Mon..Fri  03:00 Asia/Tokyo'").unwrap();
+    assert_eq!((tokyo.expression(), tokyo.zone()), ("systemd: Mon..Fri 03:00", "Asia/Tokyo"));
+    assert!(is_equivalent(&tokyo, "0 3 * * 1-5", "Asia/Tokyo", ms("2027-01-01T00:00Z")));
 }
 
 #[test]
@@ -254,7 +320,9 @@ fn schedules_are_equivalent_if_their_times_are_equal() {
 fn times_match_the_shared_test_vectors() {
     let cron = include_str!("../../testdata/schedules.txt");
     let kubernetes = include_str!("../../testdata/schedules-kubernetes.txt");
-    for line in cron.lines().chain(kubernetes.lines()).filter(|line| !line.starts_with('#')) {
+    let systemd = include_str!("../../testdata/schedules-systemd.txt");
+    let lines = [cron, kubernetes, systemd].into_iter().flat_map(str::lines);
+    for line in lines.filter(|line| !line.starts_with('#')) {
         let [expression, zone, started_ms, expected] = line.split('|').collect::<Vec<_>>()[..]
         else {
             panic!("expected four columns: {line}");

@@ -13,7 +13,7 @@ import java.util.regex.Pattern;
 import java.util.stream.Stream;
 
 /** The dates and wall-clock times that a crontab expression matches, without a time zone. */
-final class CronExpression {
+final class CronExpression implements CalendarExpression {
     private static final Pattern DIALECT = Pattern.compile("^(KUBERNETES|CRON|CRONIE|DEBIAN): ?");
     private static final Pattern SECOND = Pattern.compile("[0-5]?[0-9]");
 
@@ -40,7 +40,8 @@ final class CronExpression {
         boolean hasSecond = all.length == CronField.values().length + 1;
         if (!hasSecond && all.length != CronField.values().length) {
             throw new IllegalArgumentException("expected five fields (minute, hour, day of month, "
-                    + "month, day of week), a second and those five, or a name such as @daily");
+                    + "month, day of week), a second and those five, or a name such as @daily; "
+                    + "begin the OnCalendar= expression of a timer with \"systemd:\"");
         }
         String[] fields = Arrays.copyOfRange(all, hasSecond ? 1 : 0, all.length);
         int second = hasSecond ? second(all[0], fields) : 0;
@@ -102,8 +103,8 @@ final class CronExpression {
         };
     }
 
-    /** Returns the matching wall-clock times of a date, in order. */
-    List<LocalTime> timesOn(LocalDate date) {
+    @Override
+    public List<LocalTime> timesOn(LocalDate date) {
         int day = date.getDayOfMonth();
         int weekday = date.getDayOfWeek().getValue();
         int daysLeft = date.lengthOfMonth() - day;
@@ -124,8 +125,13 @@ final class CronExpression {
         return text;
     }
 
-    /** Returns whether the times follow the wall clock through a daylight saving change. */
-    boolean followsClock() {
+    @Override
+    public boolean runsAfterGap() {
+        return !followsClock;
+    }
+
+    @Override
+    public boolean runsTwiceInOverlap() {
         return followsClock;
     }
 }

@@ -32,7 +32,8 @@ import java.util.stream.LongStream;
  * starts with {@code *}, the schedule follows the clock, so it also matches in the repeated hour.
  *
  * <p>An expression that starts with {@code kubernetes:}, or that only Kubernetes accepts, follows
- * the rules of a CronJob instead.
+ * the rules of a CronJob instead. After {@code systemd:}, it is the {@code OnCalendar=} expression
+ * of a timer, which omits a time that does not exist, and runs a repeated time once.
  */
 public final class Schedule {
     // These limits and the algorithms below must match the Rust client. If two clients compute
@@ -56,7 +57,7 @@ public final class Schedule {
     private final String zoneName;
     private final ZoneRules rules;
     /** Exactly one of these two is null. */
-    private final CronExpression cron;
+    private final CalendarExpression calendar;
     private final Times given;
     private final long startDelayMs;
     private final boolean isSelfRepairing;
@@ -73,7 +74,13 @@ public final class Schedule {
         this.zone = zone;
         this.zoneName = ianaName(zone);
         this.rules = zone.getRules();
-        this.cron = given == null ? new CronExpression(expression) : null;
+        if (given != null) {
+            this.calendar = null;
+        } else if (SystemdExpression.hasPrefix(expression)) {
+            this.calendar = new SystemdExpression(expression, zoneName);
+        } else {
+            this.calendar = new CronExpression(expression);
+        }
     }
 
     /**
@@ -151,7 +158,7 @@ public final class Schedule {
     }
 
     /**
-     * Returns the schedule in crontab syntax.
+     * Returns the schedule in the syntax of its dialect.
      *
      * @return the expression, with single spaces between its fields
      */
@@ -187,8 +194,8 @@ public final class Schedule {
     }
 
     /** Returns the parsed expression, or null if the caller evaluates the schedule itself. */
-    CronExpression cron() {
-        return cron;
+    CalendarExpression calendar() {
+        return calendar;
     }
 
     /** Returns the earliest start of a call that belongs to the scheduled time {@code atMs}. */
@@ -288,7 +295,7 @@ public final class Schedule {
         LocalDate last = LocalDate.ofInstant(Instant.ofEpochMilli(endMs), zone).plusDays(1);
         LongStream.Builder seconds = LongStream.builder();
         for (LocalDate date = first; !date.isAfter(last); date = date.plusDays(1)) {
-            for (LocalTime time : cron.timesOn(date)) {
+            for (LocalTime time : calendar.timesOn(date)) {
                 addInstants(date.atTime(time), seconds);
             }
         }
@@ -303,10 +310,10 @@ public final class Schedule {
             seconds.accept(time.toEpochSecond(rules.getOffset(time)));
         } else if (change.isOverlap()) {
             seconds.accept(time.toEpochSecond(change.getOffsetBefore()));
-            if (cron.followsClock()) {
+            if (calendar.runsTwiceInOverlap()) {
                 seconds.accept(time.toEpochSecond(change.getOffsetAfter()));
             }
-        } else if (!cron.followsClock()) {
+        } else if (calendar.runsAfterGap()) {
             seconds.accept(change.toEpochSecond());
         }
     }

@@ -34,13 +34,13 @@ record ScheduledCall(Schedule schedule, long startedMs, Schedule.Times times) {
 
     /** Returns the error for a late call that starts nearer to the next time than to its own. */
     Optional<RefusedException> refusal() {
-        if (schedule.cron() == null || !isLate()
+        if (schedule.calendar() == null || !isLate()
                 || startedMs - times.atMs() <= times.nextMs() - startedMs) {
             return Optional.empty();
         }
 
-        String check = otherDialect().isEmpty() ? ""
-            : "the " + schedule.cron().otherDialect() + " dialect, or ";
+        String check = schedule.calendar() instanceof CronExpression cron
+            && otherDialect().isPresent() ? "the " + cron.otherDialect() + " dialect, or " : "";
         return Optional.of(RefusedException.lateCall("this call started nearer to the next "
             + "scheduled time " + localTime(times.nextMs()) + " than to its own time "
             + localTime(times.atMs()) + ". Check whether the scheduler uses " + check
@@ -50,7 +50,7 @@ record ScheduledCall(Schedule schedule, long startedMs, Schedule.Times times) {
 
     /** Logs the call's warning, if any. A time that the caller has chosen is not checked. */
     void warn(String name, boolean isReplay) {
-        if (schedule.cron() == null) {
+        if (schedule.calendar() == null) {
             return;
         }
         (isReplay ? replayWarning() : runWarning()).ifPresent(problem -> {
@@ -91,11 +91,15 @@ record ScheduledCall(Schedule schedule, long startedMs, Schedule.Times times) {
 
     /** Checks whether a late call is on time in the other dialect. */
     private Optional<String> otherDialect() {
-        String dialect = schedule.cron().otherDialect();
+        if (!(schedule.calendar() instanceof CronExpression cron)) {
+            return Optional.empty();
+        }
+
+        String dialect = cron.otherDialect();
         ScheduledCall other;
         try {
             other = new ScheduledCall(
-                Schedule.parse(dialect + ": " + schedule.cron().text(), schedule.zone())
+                Schedule.parse(dialect + ": " + cron.text(), schedule.zone())
                     .withStartDelay(Duration.ofMillis(schedule.startDelayMs())), startedMs);
         } catch (IllegalArgumentException invalidInThatDialect) {
             return Optional.empty();

@@ -28,7 +28,8 @@ class ScheduleTest {
     void timesMatchTheRustClient() throws IOException {
         List<String> lines = Stream.of(
                         Files.readAllLines(VECTORS.resolve("schedules.txt")),
-                        Files.readAllLines(VECTORS.resolve("schedules-kubernetes.txt")))
+                        Files.readAllLines(VECTORS.resolve("schedules-kubernetes.txt")),
+                        Files.readAllLines(VECTORS.resolve("schedules-systemd.txt")))
                 .flatMap(List::stream).filter(it -> !it.startsWith("#")).toList();
         assertTrue(lines.size() > 500);
         for (String line : lines) {
@@ -83,6 +84,20 @@ class ScheduleTest {
                 "cron: 0 3 ? * 1", "day of month cannot be \"?\"",
                 "0 3 30 2 *", "such a day",
                 "0,".repeat(500), "at most 400 bytes").forEach((expression, cause) -> {
+                    String message = assertThrows(IllegalArgumentException.class,
+                            () -> Schedule.parse(expression, ZoneOffset.UTC)).getMessage();
+                    assertTrue(message.contains(cause), message);
+                });
+    }
+
+    @Test
+    void unsupportedTimerExpressionsAreRejectedByName() {
+        Map.of("Mon..Fri 03:00", "systemd:",
+                "systemd: 2027-*-* 03:00", "some years",
+                "systemd: *:*:0/10", "a single whole number",
+                "systemd: @1800000000", "a timestamp",
+                "systemd: 03:00 CET", "abbreviation",
+                "systemd: 03:00 Asia/Tokyo", "another zone").forEach((expression, cause) -> {
                     String message = assertThrows(IllegalArgumentException.class,
                             () -> Schedule.parse(expression, ZoneOffset.UTC)).getMessage();
                     assertTrue(message.contains(cause), message);
