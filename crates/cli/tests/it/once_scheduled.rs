@@ -21,9 +21,11 @@ impl Site {
         Self { home: Home::new(), schedule, now: Cell::new(0) }
     }
 
-    /// Runs `lockkeeper` at a time such as `04 03:00` in January 2036, whose 7th is a Monday.
+    /// Runs `lockkeeper` at a time such as `04 03:00` in January 2036, whose 7th is a Monday, or at
+    /// a timestamp.
     pub(crate) fn run(&self, time: &str, arguments: &[&str]) -> Finished {
-        let time: Timestamp = format!("2036-01-{time}+01:00").parse().unwrap();
+        let in_january = |_| format!("2036-01-{time}+01:00").parse();
+        let time: Timestamp = time.parse().or_else(in_january).unwrap();
         if self.now.replace(time.as_second()) != time.as_second() {
             let offset = time.as_second() - Timestamp::now().as_second();
             fs::write(self.home.path("clock.new"), format!("{offset:+}\n")).unwrap();
@@ -323,6 +325,23 @@ fn start_that_matches_only_kubernetes_fails_until_the_dialect_is_named() {
         site.call(time, &dialect, "").assert(0, &[]);
     }
     assert_eq!(site.runs(), "13T05:20, 15T05:20, 17T05:20, 20T05:20");
+}
+
+#[test]
+fn systemd_timer_misses_nothing_at_clock_changes() {
+    // The timer omits 30 March, and elapses once on 26 October.
+    for times in [
+        &["2036-03-29T01:10Z", "2036-03-31T00:10Z"][..],
+        &["2036-10-25T00:10Z", "2036-10-26T00:10Z", "2036-10-27T01:10Z"],
+    ] {
+        let site = Site::new("*-*-* 02:10 Europe/Berlin");
+        let call = ["once", "job", "--dialect=systemd", "--schedule", site.schedule];
+        for time in times {
+            site.run_logged(time, &call, "").assert(0, &[]);
+            assert_eq!(site.check(time), Value::Null);
+        }
+        assert_eq!(site.times(times[times.len() - 1]), vec!["completed"; times.len()].join(" "));
+    }
 }
 
 #[test]

@@ -2,13 +2,16 @@
 
 use std::time::SystemTime;
 
+use clap::ValueEnum as _;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, civil};
-use lockkeeper::{Dialect, Error, Schedule};
+use lockkeeper::{Error, Schedule};
 use lockkeeper_types::once::millis;
-use lockkeeper_types::schedule::{Call, Warning, require_certain_zone, with_tz_conflict};
+use lockkeeper_types::schedule::{
+    Call, Warning, names_zone, require_certain_zone, with_tz_conflict,
+};
 
-use crate::args::{self, ScheduleOptions};
+use crate::args::ScheduleOptions;
 use crate::output::exit::{Failure, Reason};
 use crate::output::text;
 
@@ -36,15 +39,13 @@ pub(super) fn schedule_to_store(options: &ScheduleOptions) -> Result<Schedule, F
 /// Parses `--schedule` with the options that modify it.
 pub(super) fn parse(options: &ScheduleOptions) -> Result<Option<Schedule>, Failure> {
     let Some(expression) = &options.schedule else { return Ok(None) };
-    let expression = match options.dialect {
-        Some(args::Dialect::Cron) => format!("{}: {expression}", Dialect::Cron),
-        Some(args::Dialect::Kubernetes) => format!("{}: {expression}", Dialect::Kubernetes),
+    let expression = match options.dialect.and_then(|dialect| dialect.to_possible_value()) {
+        Some(dialect) => format!("{}: {expression}", dialect.get_name()),
         None => expression.clone(),
     };
     let parsed = match &options.tz {
         Some(zone) => Schedule::in_zone(&expression, zone),
-        // The expression can name its own zone.
-        None if expression.contains("TZ=") => Schedule::new(&expression),
+        None if names_zone(&expression) => Schedule::new(&expression),
         None => Schedule::new(&expression).map(|it| with_tz_conflict(it, text::now_ms())),
     };
     Ok(Some(parsed.map_err(usage)?.with_start_delay(options.start_delay.unwrap_or_default())))
