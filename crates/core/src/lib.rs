@@ -50,7 +50,7 @@ pub use locks::{HoldView, LockView, WaiterView, check_lock_name};
 pub use machine::{Counts, FeatureLevel, OldCluster, Part, Silence, StateMachine};
 pub use model::*;
 pub use once::{
-    Again, Begin, Begun, Calendar, End, OnceCounts, OnceSpace, OnceStatus, OnceView, Origin,
+    Again, Begin, Begun, Calendar, End, Mark, OnceCounts, OnceSpace, OnceStatus, OnceView, Origin,
     Output, PastRun, Resolution, Rules, RunKind, RunOutcome, Schedule, ScheduleCheck,
     ScheduledTimes,
 };

@@ -154,7 +154,7 @@ impl Record {
     }
 
     /// Makes `run` the key's completed run, which resolves all unfinished runs.
-    pub fn complete(&mut self, run: Run, token: Token, at: Stamp, output: Output<'_>) {
+    pub(crate) fn complete(&mut self, run: Run, token: Token, at: Stamp, output: Output<'_>) {
         self.note_completed(&run);
         self.open.clear();
         self.done = Some(DoneRun { run, token, at, at_ms: UNCOUNTED, output: Some(output.into()) });
@@ -235,11 +235,15 @@ impl Record {
     /// Gives the newest run the schedule of a call that started no run, if the call replaces the
     /// schedule or the run has none. Returns whether the record changed.
     pub(crate) fn adopt_schedule(&mut self, call: Run, check: ScheduleCheck, rules: Rules) -> bool {
-        let Some(newest) = self.newest_mut() else { return false };
+        let Some(newest) = self.newest() else { return false };
         let is_adopted = call.calendar.is_some()
             && newest.calendar != call.calendar
             && (check == ScheduleCheck::Replace || newest.calendar.is_none());
-        if is_adopted {
+        if is_adopted && newest.calendar.is_some() && rules >= Rules::Steady {
+            self.archive_latest(rules);
+        }
+
+        if is_adopted && let Some(newest) = self.newest_mut() {
             if rules >= Rules::Repairs {
                 newest.keep_ms = newest.kept_ms_under(&call);
             }

@@ -8,7 +8,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Call, Failure, PastRun, Record, Rules, Run, RunOutcome, ScheduledTimes, Stamp};
+use crate::{Call, Failure, PastRun, Record, Rules, Run, ScheduledTimes, Stamp};
 
 /// The number of ranges beyond which the oldest are merged into the summary.
 const RANGES_MAX: usize = 100;
@@ -273,8 +273,7 @@ impl Record {
             let known_since = self.known_since();
             let examined_until = known_since.max(caught_up);
             let mut backlog = Backlog { examined_until, ..Backlog::default() };
-            let is_done =
-                |run: &PastRun| matches!(run.outcome, RunOutcome::Done(_) | RunOutcome::Marked(_));
+            let is_done = |run: &PastRun| run.outcome.is_completed(Rules::Lasting);
             let times = self.history.iter().filter_map(|run| run.scheduled);
             for at in times.filter(|at| self.tracking.is_some() && *at >= known_since) {
                 if backlog.find(at).is_none() && !self.attempts_for(at).iter().any(is_done) {

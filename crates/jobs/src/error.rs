@@ -30,8 +30,12 @@ pub enum Error {
     TimeCompleted,
     /// It is unknown whether the scheduled time to catch up has run.
     TimeObscured,
-    /// The holder has no attempt in progress.
+    /// The holder has no attempt in progress, or the key to resolve has no record.
     NotBegun,
+    /// The run to resolve has completed, or has a later attempt.
+    Changed,
+    /// The run to resolve could be in progress, because a client holds the key's lock.
+    Busy,
 }
 
 /// One of the [limits](crate::limits).

@@ -52,6 +52,15 @@ pub enum RunOutcome {
 }
 
 impl RunOutcome {
+    /// Returns whether the attempt's run must not be repeated.
+    pub(crate) fn is_completed(self, rules: Rules) -> bool {
+        match self {
+            Self::Done(_) | Self::Marked(_) => true,
+            Self::MarkedFailure(..) => rules >= Rules::Steady,
+            Self::Unknown | Self::Running | Self::Failed(_) | Self::FailedAt(..) => false,
+        }
+    }
+
     /// Returns when the run was marked as completed, if it was.
     #[must_use]
     pub const fn marked_at(self) -> Option<Stamp> {
@@ -137,13 +146,18 @@ impl Record {
 
     /// Copies the latest attempt to the history.
     pub(crate) fn archive_latest(&mut self, rules: Rules) {
-        if let Some(latest) = self.latest_attempt() {
-            self.add_to_history(latest, rules);
+        let Some(mut latest) = self.latest_attempt() else { return };
+
+        // After a change of the schedule, only the history has the attempt's scheduled time.
+        if rules >= Rules::Steady {
+            let noted = self.history.iter().find(|run| run.token == latest.token && !run.is_extra);
+            latest.scheduled = latest.scheduled.or_else(|| noted?.scheduled);
         }
+        self.add_to_history(latest, rules);
     }
 
     /// Notes that the completed run was only marked as such.
-    pub fn archive_as_marked(&mut self, rules: Rules) {
+    pub(crate) fn archive_as_marked(&mut self, rules: Rules) {
         let is_noted = |done: &&DoneRun| done.run.every_ms > 0 || rules >= Rules::Lasting;
         if let Some(done) = self.done.as_ref().filter(is_noted) {
             let own = self.history.iter().find(|run| run.token == done.token && !run.is_extra);

@@ -37,8 +37,10 @@ pub mod limits;
 pub mod octets;
 mod record;
 mod request;
+mod resolve;
 mod retention;
 mod store;
+pub mod timeline;
 mod tracking;
 mod view;
 
@@ -53,6 +55,7 @@ pub use ids::{Stamp, Token};
 pub use interval::{Schedule, requested_ms, spacing_ms, tolerance_ms};
 pub use record::{DoneRun, Failure, OpenRun, Record, Run, StoredOutput};
 pub use request::{Again, Begin, Begun, Call, End, Holder, Output};
+pub use resolve::{Mark, Operator, ScheduledTime};
 pub use store::{RestoreGap, Rules, Store};
 pub use tracking::Tracking;
 pub use view::{History, Query, Status, View};

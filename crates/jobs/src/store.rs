@@ -21,6 +21,7 @@ pub enum Rules {
     /// backlog, and a failed run has a duration. A one-time call cannot replay a recurring job.
     Lasting,
     /// An early run of an interval counts for its due time. An interval cannot replace a schedule.
+    /// Any time can be marked in one step, and a marked failure cannot be caught up.
     Steady,
 }
 

@@ -199,10 +199,7 @@ impl Record {
         let at = run.asked;
         self.check_schedule(calendar, options.check)?;
         let attempts = self.attempts_for(at);
-        if attempts
-            .iter()
-            .any(|run| matches!(run.outcome, RunOutcome::Done(_) | RunOutcome::Marked(_)))
-        {
+        if attempts.iter().any(|run| run.outcome.is_completed(store.rules)) {
             return Err(Error::TimeCompleted);
         }
         let is_regular = self.newest().is_some_and(|run| run.asked == at)

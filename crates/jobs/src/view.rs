@@ -53,6 +53,8 @@ pub struct View {
     /// The minimum time for which the record will still be retained, in milliseconds, or `None` if
     /// it does not expire.
     pub kept_ms: Option<u64>,
+    /// The retention that the latest run has requested, in milliseconds, or 0 for the default.
+    pub keep_ms: u64,
     /// The schedule of the latest run, if it has one.
     pub calendar: Option<Calendar>,
     /// How long after a scheduled time its call may start, in milliseconds.
@@ -173,6 +175,7 @@ impl Record {
                 .kept_ms(rules)
                 .zip(done)
                 .map(|(kept_ms, done)| kept_ms.saturating_sub(age_ms(done.at_ms))),
+            keep_ms: run.keep_ms,
             calendar: self.calendar().map(|calendar| Calendar::clone(calendar)),
             start_delay_ms: self.start_delay_ms(),
         })

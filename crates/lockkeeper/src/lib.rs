@@ -179,6 +179,8 @@ pub use admin::access::{
     SessionSummary,
 };
 pub use admin::http::HttpResponse;
+#[cfg(feature = "schedule")]
+pub use admin::mark::Mark;
 pub use admin::{Admin, Page, Watch};
 pub use backends::Promises;
 #[doc(hidden)]

@@ -46,6 +46,11 @@ impl StateMachine {
             }
             Command::RevokeLease { lease } => return self.authorize_lease_revocation(ids, *lease),
             Command::Consul(command) => return self.authorize_consul(ids, command),
+            Command::ResolveOnce { name, resolution, .. }
+                if self.feature_level >= FeatureLevel::STEADY_JOBS =>
+            {
+                return self.access.require(ids.iter().copied(), resolution.right(), name);
+            }
             Command::AsKeyUser { .. } => {
                 let inner = command.inner().ok_or(Refusal::InvalidName)?;
                 // `AsKeyUser` commands cannot be nested.

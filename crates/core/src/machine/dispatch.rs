@@ -120,7 +120,7 @@ impl StateMachine {
             }
             Command::ForgetOnce { name, if_token } => self.forget_once(name, if_token),
             Command::ResolveOnce { name, if_token, resolution } => {
-                self.resolve_once(name, if_token, resolution, ids, context.at)
+                self.resolve_once(name, if_token, resolution, ids, context)
             }
             Command::SetOnceLimit { bytes_max } => self.set_once_limit(bytes_max),
             Command::RewindTime => self.rewind_time(context.leader_time),

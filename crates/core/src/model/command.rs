@@ -303,8 +303,8 @@ pub enum Command<'a> {
         /// The operator's reason. It does not affect the state.
         reason: &'a str,
     },
-    /// Marks an interrupted run as completed, or deletes its record. The command is rejected while
-    /// the key's lock is held.
+    /// Marks runs as completed, or deletes the record of an interrupted run. No run is changed
+    /// while the key's lock is held.
     ///
     /// Requires [`FeatureLevel::ONCE_CAPACITY`].
     ResolveOnce {

@@ -21,8 +21,8 @@ pub use capacity::OnceSpace;
 pub use combined::Origin;
 use lockkeeper_jobs::{self as jobs, Call, Decision, Holder, Store};
 pub use lockkeeper_jobs::{
-    Again, Begin, Begun, Calendar, End, Output, PastRun, Rules, RunKind, RunOutcome, Schedule,
-    ScheduleCheck, ScheduledTimes, Status as OnceStatus, View as OnceView,
+    Again, Begin, Begun, Calendar, End, Mark, Output, PastRun, Rules, RunKind, RunOutcome,
+    Schedule, ScheduleCheck, ScheduledTimes, Status as OnceStatus, View as OnceView,
 };
 pub(crate) use lockkeeper_jobs::{
     Details as OnceDetails, Record as OnceRecord, Repairs, RestoreGap, Tracking,
@@ -55,6 +55,12 @@ impl StateMachine {
         }
     }
 
+    /// Returns what the rules need to know beyond the record of the key `name`.
+    fn job_store(&self, name: &str, context: &ApplyContext<'_>) -> Store {
+        let gap = self.once.head.doubt.filter(|_| self.once.forgotten.get(name).is_none());
+        Store { rules: self.job_rules(), leader_time: Some(context.leader_time), gap }
+    }
+
     /// Records the start of an attempt, or reports that the job is already completed or
     /// interrupted. `kind` is `None` for one-time jobs and intervals.
     pub(crate) fn begin_once(
@@ -70,8 +76,7 @@ impl StateMachine {
         let owner = self.sessions.get(&session).map(|session| &session.owner);
         let (host, pid) = owner.map_or(("", 0), |owner| (&owner.host, owner.pid));
         let holder = Holder { token, host, pid, at: context.at };
-        let gap = self.once.head.doubt.filter(|_| self.once.forgotten.get(&name).is_none());
-        let store = Store { rules, leader_time: Some(context.leader_time), gap };
+        let store = self.job_store(&name, context);
 
         let mut record = self.once.get(&name).unwrap_or_default();
         let priority = Priority::of(&record);
@@ -150,6 +155,8 @@ impl From<jobs::Error> for Refusal {
             jobs::Error::TimeCompleted => Self::TimeCompleted,
             jobs::Error::TimeObscured => Self::TimeObscured,
             jobs::Error::NotBegun => Self::NotBegun,
+            jobs::Error::Changed => Self::NotInterrupted,
+            jobs::Error::Busy => Self::Busy,
         }
     }
 }

@@ -1,13 +1,14 @@
 //! The commands with which an operator resolves, forgets and trusts run-once keys.
 
-use lockkeeper_jobs::Run;
+use lockkeeper_jobs::{OpenRun, Operator, Run};
 use serde::{Deserialize, Serialize};
 
 use super::capacity::{Priority, forgotten_size_bytes};
-use super::{End, OnceRecord, Output};
-use crate::model::Outcome;
+use super::{Mark, OnceRecord, Output};
+use crate::model::{ApplyContext, Outcome};
 use crate::{
-    FeatureLevel, IdRef, LockName, Refusal, Reply, Stamp, StateMachine, Token, check_lock_name,
+    FeatureLevel, IdRef, LockName, Refusal, Reply, Right, Stamp, StateMachine, Token,
+    check_lock_name,
 };
 
 /// What an operator has found out about an interrupted run.
@@ -20,6 +21,23 @@ pub enum Resolution<'a> {
     /// No failed or missed time up to this one needs a repair. The latest run stays as it is.
     /// Requires [`FeatureLevel::LASTING_RECORDS`].
     Acknowledged(Stamp),
+    /// The work of the selected runs was done. They have their own fencing token. Requires
+    /// [`FeatureLevel::STEADY_JOBS`].
+    Marked(#[serde(borrow)] Mark<'a>, #[serde(borrow)] Output<'a>),
+}
+
+impl Resolution<'_> {
+    /// Returns the right that this requires from [`FeatureLevel::STEADY_JOBS`]. A client that may
+    /// run a job can complete it anyway, but cannot change the result of a real run.
+    #[must_use]
+    pub const fn right(&self) -> Right {
+        match self {
+            Self::Forgotten | Self::Acknowledged(_) | Self::Marked(Mark::RealResult(_), _) => {
+                Right::Operate
+            }
+            Self::Completed(_) | Self::Marked(..) => Right::Write,
+        }
+    }
 }
 
 impl StateMachine {
@@ -31,45 +49,74 @@ impl StateMachine {
         token: Token,
         resolution: Resolution<'_>,
         ids: Option<&[IdRef<'_>]>,
-        at: Stamp,
+        context: &ApplyContext<'_>,
     ) -> Outcome {
         if self.feature_level < FeatureLevel::ONCE_CAPACITY {
             return Err(Refusal::FeatureLevelTooLow);
         }
-        if let Resolution::Acknowledged(until) = resolution {
-            return self.acknowledge(name, until.min(at));
-        }
-        let (mut record, run, token) = match self.once.get(name) {
-            Some(mut record) => {
-                let run = record.take_interrupted(token).ok_or(Refusal::NotInterrupted)?;
-                (record, run, token)
+        match resolution {
+            Resolution::Forgotten => self.forget_interrupted(name, token),
+            Resolution::Acknowledged(until) => self.acknowledge(name, until.min(context.at)),
+            Resolution::Completed(output) => {
+                self.mark_once(name, Mark::Latest(token), output, ids, context)
             }
-            None if token == Token(0) && resolution != Resolution::Forgotten => {
-                (OnceRecord::default(), self.lost_run(name, at)?, Token(self.revision.0))
+            Resolution::Marked(mark, output) => self.mark_once(name, mark, output, ids, context),
+        }
+    }
+
+    fn mark_once(
+        &mut self,
+        name: &str,
+        mark: Mark<'_>,
+        output: Output<'_>,
+        ids: Option<&[IdRef<'_>]>,
+        context: &ApplyContext<'_>,
+    ) -> Outcome {
+        let token = Token(self.revision.0);
+        let (before, mark) = match (self.once.get(name), mark) {
+            (Some(record), _) => (record, mark),
+            (None, Mark::Latest(Token(0))) => {
+                let run = self.lost_run(name, context.at)?;
+                let open =
+                    OpenRun { run, attempts: vec![token], failure: None, is_repeated: false };
+                (OnceRecord { open: vec![open], ..OnceRecord::default() }, Mark::Latest(token))
             }
-            None => return Err(Refusal::NotBegun),
+            (None, _) => return Err(Refusal::NotBegun),
         };
-        // Even if the attempt has ended, a holder may be about to retry or resolve the run.
-        if self.locks.get(name).is_some_and(|lock| lock.hold_count() > 0) {
-            return Err(Refusal::Busy);
-        }
-        let Resolution::Completed(output) = resolution else {
-            self.delete_once(&name.into());
-            return Ok(Reply::Done);
-        };
-        End::Done(output).check(self.job_rules())?;
-        record.complete(run, token, at, output);
-        let (name, mut marked) = (name.into(), record.clone());
-        if self.feature_level >= FeatureLevel::JOB_REPAIRS {
-            marked.archive_as_marked(self.job_rules());
-        }
+
+        let mut marked = before.clone();
+        let operator = Operator { token, at: context.at, holder: self.newest_holder(name) };
+        marked.resolve(mark, output, operator, &self.job_store(name, context))?;
+
+        let name = name.into();
         let ids = ids.filter(|_| self.feature_level >= FeatureLevel::CHARGED_RESOLUTIONS);
         let payer = ids.and_then(|ids| self.payer(ids.iter().copied(), &self.once.charges));
-        // A full store has no space for the history entry, but must not prevent the resolution.
-        if self.once.put_resolved(&name, &marked, payer.as_ref()).is_err() {
-            self.once.put_resolved(&name, &record, payer.as_ref())?;
+        match self.once.put_resolved(&name, &marked, payer.as_ref()) {
+            // A full store has no space for the history entry, but must not prevent the resolution.
+            Err(_) if matches!(mark, Mark::Latest(_)) => {
+                let OnceRecord { history, tracking, .. } = before;
+                let smaller = OnceRecord { history, tracking, ..marked };
+                self.once.put_resolved(&name, &smaller, payer.as_ref())?;
+            }
+            stored => stored?,
         }
         Ok(Reply::Done)
+    }
+
+    fn forget_interrupted(&mut self, name: &str, token: Token) -> Outcome {
+        let mut record = self.once.get(name).ok_or(Refusal::NotBegun)?;
+        record.take_interrupted(token).ok_or(Refusal::NotInterrupted)?;
+        // Even if the attempt has ended, a holder may be about to retry or resolve the run.
+        if self.newest_holder(name).is_some() {
+            return Err(Refusal::Busy);
+        }
+
+        self.delete_once(&name.into());
+        Ok(Reply::Done)
+    }
+
+    fn newest_holder(&self, name: &str) -> Option<Token> {
+        self.locks.get(name)?.holds().map(|hold| hold.token).max()
     }
 
     fn acknowledge(&mut self, name: &str, until: Stamp) -> Outcome {

@@ -5,11 +5,12 @@
 
 pub(crate) mod access;
 pub(crate) mod http;
+#[cfg(feature = "schedule")]
+pub(crate) mod mark;
 mod survey;
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use lockkeeper_types::responses;
 use lockkeeper_wire::native::resolve_once::Resolution;
@@ -430,19 +431,6 @@ impl<'a> Admin<'a> {
     /// there is none.
     pub async fn forget_expired(&self, name: &str) -> Result<(), Error> {
         self.resolve(name, 0, Resolution::Expired(true)).await
-    }
-
-    /// Declares that no failed or missed time of a job up to and including `until` needs a repair.
-    /// This runs nothing, and does not resolve the job's latest run.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Refused`] with [`RefusedCode::NotBegun`] if the key has no record. On an external
-    /// backend, [`Error::Busy`] while the job runs.
-    pub async fn acknowledge_times(&self, name: &str, until: SystemTime) -> Result<(), Error> {
-        let since_epoch = until.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let until_ms = lockkeeper_types::once::millis(since_epoch);
-        self.resolve(name, 0, Resolution::AcknowledgedStampMs(until_ms)).await
     }
 
     async fn resolve(&self, name: &str, if_token: u64, how: Resolution) -> Result<(), Error> {

@@ -1,7 +1,11 @@
 //! Maps each native protocol request to the permission that it requires. The `match` has no
 //! wildcard arm, so a new request type does not compile until it is listed.
 
-use lockkeeper_core::{Right, SessionId};
+use lockkeeper_api::text::rfc3339;
+use lockkeeper_core::Resolution::Marked;
+use lockkeeper_core::{Mark, Right, SessionId};
+use lockkeeper_types::once::conversions;
+use lockkeeper_wire::native::ResolveOnce;
 use lockkeeper_wire::native::request::Body;
 use lockkeeper_wire::native::resolve_once::Resolution;
 
@@ -28,16 +32,9 @@ pub(crate) fn operator_action(body: &Body) -> Option<String> {
         Body::RevokeSessionsOf(revoke) if !revoke.dry_run && revoke.after.is_none() => {
             format!("session end --identity {:?}", revoke.id)
         }
-        Body::ResolveOnce(resolve) => match resolve.resolution {
-            Some(Resolution::Completed(_)) => format!("once mark-completed {:?}", resolve.name),
-            Some(Resolution::AcknowledgedStampMs(ms)) => {
-                format!(
-                    "once mark-completed {:?} --until {}",
-                    resolve.name,
-                    lockkeeper_api::text::rfc3339(ms)
-                )
-            }
-            _ => format!("once forget {:?}", resolve.name),
+        Body::ResolveOnce(resolve) => match mark_options(resolve) {
+            Some(options) => format!("once mark-completed {:?}{options}", resolve.name),
+            None => format!("once forget {:?}", resolve.name),
         },
         Body::SetOnceLimit(limit) => format!("cluster once-limit {}", limit.bytes_max),
         Body::TrustOnces(_) => "once trust".to_owned(),
@@ -47,6 +44,20 @@ pub(crate) fn operator_action(body: &Body) -> Option<String> {
         Body::TransferLeadership(_) => "cluster transfer".to_owned(),
         Body::TakeBackup(_) => "cluster snapshot".to_owned(),
         _ => return None,
+    })
+}
+
+/// Returns the options of `once mark-completed`, or `None` if the request marks nothing.
+fn mark_options(resolve: &ResolveOnce) -> Option<String> {
+    if let Some(Resolution::AcknowledgedStampMs(ms)) = resolve.resolution {
+        return Some(format!(" --until {}", rfc3339(ms)));
+    }
+    Some(match conversions::mark(resolve)?.0 {
+        Mark::Latest(_) | Mark::LostInterval(_) => String::new(),
+        Mark::At(time, _) => format!(" --at {}", rfc3339(time.times.at.0)),
+        Mark::Until(until, _) => format!(" --until {}", rfc3339(until.0)),
+        Mark::MarkedResult(_) => " --result …".to_owned(),
+        Mark::RealResult(token) => format!(" --result … --if-token {token}"),
     })
 }
 
@@ -83,7 +94,11 @@ pub(crate) fn need(body: &Body) -> (Need<'_>, AuthorizationPoint) {
 
         Body::Revoke(revoke) => (Need::On(Right::Operate, &revoke.lock), InLog),
         Body::ForgetOnce(forget) => (Need::On(Right::Operate, &forget.name), InLog),
-        Body::ResolveOnce(resolve) => (Need::On(Right::Operate, &resolve.name), InLog),
+        Body::ResolveOnce(resolve) => {
+            let right =
+                conversions::mark(resolve).map(|(mark, output)| Marked(mark, output).right());
+            (Need::On(right.unwrap_or(Right::Operate), &resolve.name), InLog)
+        }
         Body::RevokeSession(_) | Body::TrustOnces(_) => (Need::Everywhere(Right::Operate), InLog),
         Body::RevokeSessionsOf(_) => (Need::Everywhere(Right::Operate), AfterRead),
         Body::EndSilence(_) | Body::SetAccess(_) | Body::SetOnceLimit(_) => {

@@ -3,9 +3,12 @@
 use std::sync::Arc;
 
 use lockkeeper_jobs::{
-    Again, Begin, Begun, Calendar, End, Failure, History, Output, PastRun, Repairs, RunKind,
-    RunOutcome, Schedule, ScheduleCheck, ScheduledTimes, Stamp, Status, Summary, TimeRange, View,
+    Again, Begin, Begun, Calendar, End, Failure, History, Mark, Output, PastRun, Repairs, RunKind,
+    RunOutcome, Schedule, ScheduleCheck, ScheduledTime, ScheduledTimes, Stamp, Status, Summary,
+    TimeRange, Token, View,
 };
+use lockkeeper_wire::native::mark::Runs;
+use lockkeeper_wire::native::resolve_once::Resolution;
 use lockkeeper_wire::native::{self as wire, begin_once, begun, end_once, once};
 
 /// Returns the parameters of a call. A scheduled or extra run has no interval.
@@ -39,14 +42,40 @@ pub fn run_kind(begin: &wire::BeginOnce) -> Option<RunKind> {
 
 /// Converts a schedule, without its start delay.
 pub fn calendar(schedule: &wire::Schedule) -> Arc<Calendar> {
+    let ScheduledTime { expression, zone, times } = scheduled_time(schedule);
+    Arc::new(Calendar { expression: expression.into(), zone: zone.into(), times })
+}
+
+pub(crate) fn scheduled_time(schedule: &wire::Schedule) -> ScheduledTime<'_> {
     let times = ScheduledTimes {
         previous: Stamp(schedule.previous_stamp_ms),
         at: Stamp(schedule.at_stamp_ms),
         next: Stamp(schedule.next_stamp_ms),
         after_next: Stamp(schedule.after_next_stamp_ms),
     };
-    let (expression, zone) = (schedule.expression.as_str().into(), schedule.zone.as_str().into());
-    Arc::new(Calendar { expression, zone, times })
+    ScheduledTime { expression: &schedule.expression, zone: &schedule.zone, times }
+}
+
+/// Returns what a request marks as completed and with which output, unless it is malformed or
+/// resolves the key in another way.
+pub fn mark(request: &wire::ResolveOnce) -> Option<(Mark<'_>, Output<'_>)> {
+    let token = Token(request.if_token);
+    let marked = match request.resolution.as_ref()? {
+        Resolution::Completed(it) => return Some((Mark::Latest(token), output(it))),
+        Resolution::Marked(marked) => marked,
+        _ => return None,
+    };
+
+    let time = marked.time.as_ref().map(scheduled_time);
+    let mark = match marked.runs() {
+        Runs::Unspecified => return None,
+        Runs::At => Mark::At(time?, token),
+        Runs::Until => Mark::Until(Stamp(marked.until_stamp_ms), time),
+        Runs::LostInterval => Mark::LostInterval(token),
+        Runs::MarkedResult => Mark::MarkedResult(token),
+        Runs::RealResult => Mark::RealResult(token),
+    };
+    Some((mark, marked.output.as_ref().map(output).unwrap_or_default()))
 }
 
 /// Returns how a call's schedule is compared with the stored one.
@@ -159,6 +188,7 @@ pub fn once(view: View, now: Stamp) -> wire::Once {
         output_bytes: u32::try_from(view.output_len).unwrap_or(u32::MAX),
         failed: view.failed,
         kept_ms: view.kept_ms.unwrap_or(0),
+        keep_ms: view.keep_ms,
         lasts: view.status == Status::Done && view.kept_ms.is_none(),
         is_overdue,
         now_stamp_ms: now.0,

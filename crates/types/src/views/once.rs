@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use lockkeeper_jobs::ScheduledTimes;
 use lockkeeper_wire::native::{self, once};
 
 use super::Backlog;
+use crate::once::conversions::scheduled_time;
 
 /// The record of a run-once key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +44,12 @@ pub struct Once {
     /// The completion record will be retained for at least this much longer. It is `None` if the
     /// record does not expire.
     pub kept: Option<Duration>,
-    /// Whether the next periodic run should already have been requested.
+    /// Whether the latest run has requested a retention, which may be forever.
+    pub has_retention: bool,
+    /// The time of the query, on the responding server's clock.
+    pub now_stamp_ms: u64,
+    /// Whether the next periodic run should already have been requested. Unlike `once check`, this
+    /// ignores catch-up runs and marks for the times since the latest run.
     pub is_overdue: bool,
     /// The schedule of the latest run, if it has one.
     pub schedule: Option<OnceSchedule>,
@@ -91,6 +98,8 @@ pub struct OnceSchedule {
     /// The moment from which the history has the runs of every scheduled time. It is `None` if
     /// there is no such moment, and if the record is returned as part of a list.
     pub history_start_stamp_ms: Option<u64>,
+    /// The times that the store has, from which the timeline continues.
+    pub(crate) times: ScheduledTimes,
 }
 
 /// One attempt in the history of a run-once key. Times are in milliseconds since the Unix epoch.
@@ -247,8 +256,11 @@ impl From<native::Once> for Once {
             output_len: once.output_bytes,
             failed: once.failed,
             kept: (is_done && !once.lasts).then(|| Duration::from_millis(once.kept_ms)),
+            has_retention: once.keep_ms > 0 || (is_done && !once.lasts),
+            now_stamp_ms: once.now_stamp_ms,
             is_overdue: once.is_overdue,
             schedule: once.schedule.map(|schedule| OnceSchedule {
+                times: scheduled_time(&schedule).times,
                 expression: schedule.expression,
                 zone: schedule.zone,
                 // After a change of the schedule, its own times differ from the time that ran.

@@ -940,6 +940,9 @@ pub struct Once {
     /// Present with `history` if the key has a schedule.
     #[prost(message, optional, tag = "24")]
     pub backlog: ::core::option::Option<Backlog>,
+    /// The retention that the latest run has requested, or 0 for the default.
+    #[prost(uint64, tag = "25")]
+    pub keep_ms: u64,
 }
 /// Nested message and enum types in `Once`.
 pub mod once {
@@ -1143,7 +1146,7 @@ pub struct ResolveOnce {
     pub name: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub if_token: u64,
-    #[prost(oneof = "resolve_once::Resolution", tags = "3, 4, 5, 6")]
+    #[prost(oneof = "resolve_once::Resolution", tags = "3, 4, 5, 6, 7")]
     pub resolution: ::core::option::Option<resolve_once::Resolution>,
 }
 /// Nested message and enum types in `ResolveOnce`.
@@ -1155,14 +1158,85 @@ pub mod resolve_once {
         /// Deletes the key's record. Always true.
         #[prost(bool, tag = "4")]
         Forgotten(bool),
-        /// No failed or missed time up to this one needs a repair. This changes no run, so it ignores
-        /// `if_token` and the lock.
+        /// Only clients of release 0.5.0 send this, in place of `Mark.UNTIL`. It changes no run.
         #[prost(uint64, tag = "5")]
         AcknowledgedStampMs(u64),
         /// Deletes the record if its retention has elapsed, and ignores `if_token`. Always true. Only
         /// the ZooKeeper backend needs this, and servers reject it.
         #[prost(bool, tag = "6")]
         Expired(bool),
+        /// Requires feature level 5.
+        #[prost(message, tag = "7")]
+        Marked(super::Mark),
+    }
+}
+/// Records runs as completed, in one step. Future times are rejected with CLOCKS_DIFFER.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Mark {
+    #[prost(enumeration = "mark::Runs", tag = "1")]
+    pub runs: i32,
+    #[prost(message, optional, tag = "2")]
+    pub output: ::core::option::Option<Output>,
+    /// For AT, the time to mark. For UNTIL, the last time up to `until_stamp_ms`, if it is known.
+    #[prost(message, optional, tag = "3")]
+    pub time: ::core::option::Option<Schedule>,
+    #[prost(uint64, tag = "4")]
+    pub until_stamp_ms: u64,
+}
+/// Nested message and enum types in `Mark`.
+pub mod mark {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Runs {
+        Unspecified = 0,
+        /// One scheduled time, unless it has an attempt after `if_token`.
+        At = 1,
+        /// All failed and missed times up to a moment. Ignores `if_token`.
+        Until = 2,
+        /// The run of an interval that a restore has lost.
+        LostInterval = 3,
+        /// Replaces the output of the latest run, which was marked under `if_token`.
+        MarkedResult = 4,
+        /// The same, even if the run has really completed. Requires `operate`.
+        RealResult = 5,
+    }
+    impl Runs {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "UNSPECIFIED",
+                Self::At => "AT",
+                Self::Until => "UNTIL",
+                Self::LostInterval => "LOST_INTERVAL",
+                Self::MarkedResult => "MARKED_RESULT",
+                Self::RealResult => "REAL_RESULT",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "UNSPECIFIED" => Some(Self::Unspecified),
+                "AT" => Some(Self::At),
+                "UNTIL" => Some(Self::Until),
+                "LOST_INTERVAL" => Some(Self::LostInterval),
+                "MARKED_RESULT" => Some(Self::MarkedResult),
+                "REAL_RESULT" => Some(Self::RealResult),
+                _ => None,
+            }
+        }
     }
 }
 /// Sets the size from which the run-once store rejects new keys. The response is Done.

@@ -278,6 +278,7 @@ impl OnceModel {
             output,
             failed,
             kept_ms,
+            keep_ms: newest.keep_ms,
         })
     }
 

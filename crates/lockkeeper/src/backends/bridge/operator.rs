@@ -44,22 +44,6 @@ pub(super) fn forget(found: Found, if_token: u64) -> Result<Verdict<()>, Rejecti
     }
 }
 
-fn resolve(found: Found, request: &native::ResolveOnce) -> Result<Verdict<()>, Rejection> {
-    match &request.resolution {
-        Some(Resolution::Completed(output)) => {
-            found.current()?.resolve(request.if_token, Some(output), now_ms())
-        }
-        Some(Resolution::Forgotten(true)) => {
-            found.current()?.resolve(request.if_token, None, now_ms())
-        }
-        Some(Resolution::AcknowledgedStampMs(until_ms)) => {
-            found.current()?.acknowledge(now_ms().min(*until_ms))
-        }
-        Some(Resolution::Expired(true)) => delete_if_absent(found),
-        _ => Err((Code::BadRequest, "the run must be completed or forgotten".to_owned())),
-    }
-}
-
 /// Deletes whatever is stored for a key that counts as absent.
 fn delete_if_absent(found: Found) -> Result<Verdict<()>, Rejection> {
     let record = found.current()?;
@@ -83,21 +67,25 @@ impl<E: Backend> Shared<E> {
         request: &native::ResolveOnce,
     ) -> Result<Body, BackendError> {
         // This request also names keys that have never run, and their locks must stay untouched.
-        if request.resolution == Some(Resolution::Expired(true))
-            && self.backend.read(session, &request.name).await?.value.is_none()
-        {
+        let is_expired = request.resolution == Some(Resolution::Expired(true));
+        if is_expired && self.backend.read(session, &request.name).await?.value.is_none() {
             let (code, why) = no_record();
             return Ok(rejection(code, format!("lock {:?}: {why}", request.name)));
         }
 
-        self.change_as_operator(&request.name, |found| resolve(found, request)).await
+        let rule = |found: Found, token| match is_expired {
+            true => delete_if_absent(found),
+            false => found.current()?.resolve(request, token, now_ms()),
+        };
+        self.change_as_operator(&request.name, rule).await
     }
 
-    /// Applies an operator's rule to a record. A temporary session holds the key's lock meanwhile.
+    /// Applies an operator's rule to a record. A temporary session holds the key's lock meanwhile,
+    /// and the rule receives its fencing token.
     pub(super) async fn change_as_operator(
         &self,
         name: &str,
-        rule: impl FnOnce(Found) -> Result<Verdict<()>, Rejection>,
+        rule: impl FnOnce(Found, u64) -> Result<Verdict<()>, Rejection>,
     ) -> Result<Body, BackendError> {
         let session = getrandom::u64().map_err(|why| BackendError::Unreachable(why.to_string()))?;
         match self.backend.open(session, self.ttl.max(E::CAPABILITIES.shortest_lease)).await {
@@ -153,7 +141,7 @@ impl<E: Backend> Shared<E> {
             Some(exclusive(id, u64::MAX - state.sweeps.locks, name))
         };
         let delete = |spec: EntrySpec| async move {
-            if let Err(error) = self.lock_and_change(&spec, delete_if_absent).await {
+            if let Err(error) = self.lock_and_change(&spec, |it, _| delete_if_absent(it)).await {
                 tracing::debug!(%error, key = spec.lock, "cannot delete an expired record");
             }
             if let Err(error) = self.delete(&spec).await {
@@ -168,7 +156,7 @@ impl<E: Backend> Shared<E> {
     async fn lock_and_change(
         &self,
         spec: &EntrySpec,
-        rule: impl FnOnce(Found) -> Result<Verdict<()>, Rejection>,
+        rule: impl FnOnce(Found, u64) -> Result<Verdict<()>, Rejection>,
     ) -> Result<Body, BackendError> {
         self.backend.enqueue(spec, false).await?;
         let queue = self.backend.read_queue(spec.session, &spec.lock, Some(spec)).await?;
@@ -185,6 +173,7 @@ impl<E: Backend> Shared<E> {
 
         let mut holder = Holder { spec, token, shortened: None };
         let stored = self.backend.read(spec.session, &spec.lock).await?;
+        let rule = |found| rule(found, token);
         let (code, why) = match self.change(&mut holder, stored, true, rule).await? {
             Changed::Done { .. } => return Ok(Body::Done(native::Done {})),
             Changed::Rejected(rejection) => rejection,

@@ -41,8 +41,8 @@ impl<E: Backend> Shared<E> {
                 self.retry_for(RETRY_MAX, || self.list_onces(session, list)).await
             }
             RequestBody::ForgetOnce(forget) => {
-                self.change_as_operator(&forget.name, |it| operator::forget(it, forget.if_token))
-                    .await
+                let rule = |found, _| operator::forget(found, forget.if_token);
+                self.change_as_operator(&forget.name, rule).await
             }
             RequestBody::ResolveOnce(request) => self.resolve(session, request).await,
             other => Ok(unsupported::<E>(other)),

@@ -11,10 +11,11 @@ mod schedule_tests;
 use std::collections::BTreeMap;
 
 use lockkeeper_jobs::{
-    self as jobs, Call, Decision, End, Error, Holder, Limit, Query, Rules, Run, RunKind,
+    self as jobs, Call, Decision, Error, Holder, Limit, Operator, Query, Rules, Run, RunKind,
     RunOutcome, Stamp, Store, Token, limits,
 };
 use lockkeeper_types::once::conversions;
+use lockkeeper_wire::native::resolve_once::Resolution;
 use lockkeeper_wire::native::{self, refused::Code};
 use serde::{Deserialize, Serialize};
 
@@ -164,34 +165,26 @@ impl Record {
         }
     }
 
-    /// Resolves the interrupted attempt `if_token`: completes its run with `output`, or else
-    /// deletes the record.
+    /// Marks runs as completed or deletes an interrupted key, for an operator who holds the key's
+    /// lock under `token`.
     pub(super) fn resolve(
         mut self,
-        if_token: u64,
-        output: Option<&native::Output>,
+        request: &native::ResolveOnce,
+        token: u64,
         now_ms: u64,
     ) -> Result<Verdict<()>, Rejection> {
         self.token().ok_or_else(no_record)?;
-        let stale = "the attempt with that fencing token has completed, or a later one has started";
-        let run = self.state.take_interrupted(Token(if_token));
-        let run = run.ok_or_else(|| (Code::StaleToken, stale.to_owned()))?;
-        let Some(output) = output.map(conversions::output) else {
+        if request.resolution == Some(Resolution::Forgotten(true)) {
+            let run = self.state.take_interrupted(Token(request.if_token));
+            run.ok_or_else(|| rejection(Error::Changed))?;
             return Ok(Verdict::Write(Self::default(), ()));
-        };
-        End::Done(output).check(STORE.rules).map_err(rejection)?;
-        self.state.complete(run, Token(if_token), Stamp(now_ms), output);
-        self.state.archive_as_marked(STORE.rules);
-        Ok(self.write(()))
-    }
+        }
 
-    /// Declares that no time up to `until_ms` needs a repair.
-    pub(super) fn acknowledge(mut self, until_ms: u64) -> Result<Verdict<()>, Rejection> {
-        self.token().ok_or_else(no_record)?;
-        Ok(match self.state.acknowledge(Stamp(until_ms)) {
-            true => self.write(()),
-            false => Verdict::Unchanged(()),
-        })
+        let malformed = || (Code::BadRequest, "the run must be completed or forgotten".to_owned());
+        let (mark, output) = conversions::mark(request).ok_or_else(malformed)?;
+        let operator = Operator { token: Token(token), at: Stamp(now_ms), holder: None };
+        self.state.resolve(mark, output, operator, &STORE).map_err(rejection)?;
+        Ok(self.write(()))
     }
 
     fn write<T>(mut self, response: T) -> Verdict<T> {
@@ -317,6 +310,11 @@ fn rejection(error: Error) -> Rejection {
         Error::TimeObscured => {
             (Code::NotMissed, "the key's record cannot show whether that scheduled time has run")
         }
+        Error::Changed => (
+            Code::StaleToken,
+            "the attempt with that fencing token has completed, or a later one has started",
+        ),
+        Error::Busy => (Code::Busy, "the key's lock is held; retry after it is released"),
         Error::Unsupported => (Code::Unsupported, "this backend does not support the request"),
     };
     (code, message.to_owned())

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lockkeeper_core::{
-    self as core, Command, FeatureLevel, Number, Resolution, RunKind, Stamp, Token,
+    self as core, Command, FeatureLevel, Mark, Number, Resolution, RunKind, Stamp, Token,
 };
 use lockkeeper_types::once::conversions::{self, calendar, check, parameters};
 use lockkeeper_wire::native::{self as wire, resolve_once};
@@ -97,27 +97,30 @@ impl Requests {
         resolve: wire::ResolveOnce,
     ) -> Result<(), ErrorBody> {
         check_name(&resolve.name)?;
-        if !matches!(resolve.resolution, Some(resolve_once::Resolution::AcknowledgedStampMs(_))) {
-            return self.propose_resolution(id, &resolve);
-        }
+        let level = match resolve.resolution {
+            Some(resolve_once::Resolution::AcknowledgedStampMs(_)) => FeatureLevel::LASTING_RECORDS,
+            Some(resolve_once::Resolution::Marked(_)) => FeatureLevel::STEADY_JOBS,
+            _ => return self.propose_resolution(id, &resolve),
+        };
+
         let this = self.clone();
         self.spawn_responder(id, async move {
             let mut news = this.node.key_news();
-            let raised = news.wait_for(|news| news.feature_level >= FeatureLevel::LASTING_RECORDS);
+            let raised = news.wait_for(|news| news.feature_level >= level);
             if !matches!(timeout(LEVEL_TIMEOUT, raised).await, Ok(Ok(_))) {
-                return Err(error::not_supported_by_all("acknowledging times"));
+                return Err(error::not_supported_by_all("this way of marking runs"));
             }
             this.propose_resolution(id, &resolve)
         })
     }
 
     fn propose_resolution(&self, id: u64, resolve: &wire::ResolveOnce) -> Result<(), ErrorBody> {
-        let resolution = match &resolve.resolution {
-            Some(resolve_once::Resolution::Completed(it)) => {
-                Resolution::Completed(conversions::output(it))
-            }
-            Some(resolve_once::Resolution::Forgotten(true)) => Resolution::Forgotten,
-            Some(resolve_once::Resolution::AcknowledgedStampMs(ms)) => {
+        let resolution = match (conversions::mark(resolve), &resolve.resolution) {
+            // Every feature level has this form.
+            (Some((Mark::Latest(_), output)), _) => Resolution::Completed(output),
+            (Some((mark, output)), _) => Resolution::Marked(mark, output),
+            (None, Some(resolve_once::Resolution::Forgotten(true))) => Resolution::Forgotten,
+            (None, Some(resolve_once::Resolution::AcknowledgedStampMs(ms))) => {
                 Resolution::Acknowledged(Stamp(*ms))
             }
             _ => return Err(error::bad_request("the run must be completed or forgotten")),

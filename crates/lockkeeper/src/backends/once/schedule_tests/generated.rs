@@ -3,11 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use lockkeeper_wire::native::mark::Runs;
+
 use super::stores::{Call, Ending, Stores};
 use super::year::Rng;
 use super::{DAY_MS, HOUR_MS, MONDAY_MS, Schedule, ScheduleCheck, utc};
 
 const CALLS: usize = 60;
+
+const MARKS: [Runs; 6] =
+    [Runs::At, Runs::At, Runs::Until, Runs::LostInterval, Runs::MarkedResult, Runs::RealResult];
 
 fn random_call<'a>(schedules: &'a [Schedule], now_ms: u64, rng: &mut Rng) -> Call<'a> {
     use Ending::{Crashes, DoesNotStart, Fails, IsMarked, Succeeds};
@@ -46,6 +51,7 @@ fn server_and_backend_have_the_same_view_after_every_request() {
     let delayed = utc("@hourly").with_start_delay(Duration::from_secs(600)).with_self_repair(true);
     let schedules = [utc("@hourly"), delayed, utc("0 * * * *"), utc("30 */6 * * *")];
     let mut responses = BTreeSet::new();
+    let mut accepted_marks = BTreeSet::new();
     for seed in 1..=seeds {
         eprintln!("seed {seed}");
         let (mut rng, mut stores, mut now_ms) = (Rng(seed), Stores::new(), MONDAY_MS);
@@ -56,11 +62,17 @@ fn server_and_backend_have_the_same_view_after_every_request() {
             match rng.below(100) {
                 0 => stores.forget(),
                 1..10 => stores.restart(),
-                10..13 => stores.acknowledge(now_ms - rng.below(10 * HOUR_MS)),
-                13..18 => stores.resolve(!rng.one_in(3)),
+                10..15 => stores.resolve(!rng.one_in(3)),
+                15..35 => {
+                    let runs = *rng.pick(&MARKS);
+                    if stores.mark(runs, &schedules[0], now_ms - rng.below(10 * HOUR_MS)) {
+                        accepted_marks.insert(runs);
+                    }
+                }
                 _ => {}
             }
         }
     }
     assert!(responses.len() >= 7, "{responses:?}");
+    assert!(accepted_marks.len() >= 4, "{accepted_marks:?}");
 }

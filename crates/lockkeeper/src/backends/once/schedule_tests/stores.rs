@@ -7,12 +7,18 @@ use lockkeeper_types::once::conversions;
 use lockkeeper_types::schedule::times_around;
 use lockkeeper_wire::native::begin_once::{Again, ScheduleCheck};
 use lockkeeper_wire::native::end_once::End;
+use lockkeeper_wire::native::mark::Runs;
+use lockkeeper_wire::native::resolve_once::Resolution;
 use lockkeeper_wire::native::{self, begun, refused::Code};
 
 use super::super::{Record, Verdict, Worker};
 use crate::Schedule;
 
 const KEY: &str = "job";
+
+fn marked_output() -> native::Output {
+    native::Output { result: b"marked"[..].into(), ..Default::default() }
+}
 
 /// One call of `once`.
 #[derive(Clone, Copy, Default)]
@@ -234,23 +240,38 @@ impl Stores {
     /// Resolves the latest attempt as an operator, whether or not it is interrupted.
     pub(super) fn resolve(&mut self, is_completed: bool) {
         let Some(token) = self.record.token() else { return };
-        let output = native::Output { result: b"marked"[..].into(), ..Default::default() };
-        let output = is_completed.then_some(&output);
-        let resolution = output.map(conversions::output).map(core::Resolution::Completed);
-        let resolution = resolution.unwrap_or(core::Resolution::Forgotten);
-        let if_token = core::Token(token);
-        let reply = self.apply(&Command::ResolveOnce { name: KEY, if_token, resolution });
-        let verdict = self.record.clone().resolve(token, output, self.now.0);
-        assert_eq!(reply == Reply::Done, verdict.map(|it| self.store(it)).is_ok());
-        self.compare(false, self.now.0);
+        let resolution = match is_completed {
+            true => Resolution::Completed(marked_output()),
+            false => Resolution::Forgotten(true),
+        };
+        self.resolve_on_both(token, resolution);
     }
 
-    pub(super) fn acknowledge(&mut self, until_ms: u64) {
-        let resolution = core::Resolution::Acknowledged(Stamp(until_ms));
-        let reply =
-            self.apply(&Command::ResolveOnce { name: KEY, if_token: core::Token(0), resolution });
-        let verdict = self.record.clone().acknowledge(until_ms.min(self.now.0));
+    /// Marks the time of `schedule` at `stamp_ms`, or all times up to it, or replaces a result.
+    /// Returns whether the stores have accepted that.
+    pub(super) fn mark(&mut self, runs: Runs, schedule: &Schedule, stamp_ms: u64) -> bool {
+        let mark = native::Mark {
+            runs: runs.into(),
+            output: Some(marked_output()),
+            time: Some(times_around(schedule, stamp_ms).unwrap()),
+            until_stamp_ms: stamp_ms,
+        };
+        self.resolve_on_both(self.record.token().unwrap_or(0), Resolution::Marked(mark))
+    }
+
+    fn resolve_on_both(&mut self, if_token: u64, resolution: Resolution) -> bool {
+        let request =
+            native::ResolveOnce { name: KEY.to_owned(), if_token, resolution: Some(resolution) };
+        let resolution = conversions::mark(&request)
+            .map_or(core::Resolution::Forgotten, |(mark, it)| core::Resolution::Marked(mark, it));
+
+        let if_token = core::Token(if_token);
+        let reply = self.apply(&Command::ResolveOnce { name: KEY, if_token, resolution });
+        let verdict = self.record.clone().resolve(&request, self.state.revision().0, self.now.0);
+
         assert_eq!(reply == Reply::Done, verdict.map(|it| self.store(it)).is_ok());
+        self.compare(false, self.now.0);
+        reply == Reply::Done
     }
 
     pub(super) fn is_overdue(&self, now_ms: u64) -> bool {
