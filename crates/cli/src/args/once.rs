@@ -90,8 +90,9 @@ pub(crate) struct ScheduleOptions {
     #[arg(long, value_name = "ZONE", requires = "schedule")]
     pub(crate) tz: Option<String>,
 
-    /// The scheduler whose rules apply: `cron` for Debian's cron and cronie, or `kubernetes`
-    /// [default: cron, unless only Kubernetes accepts the schedule]
+    /// The scheduler whose rules apply: `cron` for Debian's cron and cronie, `kubernetes`, or
+    /// `systemd`, for which --schedule is the timer's OnCalendar= value [default: cron, unless only
+    /// Kubernetes accepts the schedule]
     #[arg(long, value_name = "NAME", requires = "schedule", ignore_case = true)]
     #[arg(hide_possible_values = true)]
     pub(crate) dialect: Option<Dialect>,
@@ -111,6 +112,8 @@ pub(crate) enum Dialect {
     /// A Kubernetes CronJob
     #[value(alias = "k8s")]
     Kubernetes,
+    /// A systemd timer
+    Systemd,
 }
 
 #[derive(Args, Debug)]
@@ -211,24 +214,25 @@ pub(crate) enum OnceCommand {
     SetSchedule(SetSchedule),
     /// Record failed, interrupted or missed runs as completed, without running anything
     ///
-    /// Requires the `operate` permission. Between a restore and `once trust`, a named key without a
+    /// Requires the `write` permission. Between a restore and `once trust`, a named key without a
     /// record is recorded as completed.
     MarkCompleted {
         #[command(flatten)]
         bulk: Bulk,
         /// Mark the failed or missed run for this scheduled time, such as "2027-01-12 03:00" in the
-        /// schedule's zone. Requires a single key, and only the `write` permission
+        /// schedule's zone. Requires a single key
         #[arg(long, value_name = "TIME")]
         #[arg(conflicts_with_all = ["if_token", "keys_from", "prefix", "older_than", "before"])]
         at: Option<String>,
-        /// Mark all failed and missed times of a job up to and including this time. Requires a
+        /// Mark all failed and missed times of a job up to and including this past time. Requires a
         /// single key
         #[arg(long, value_name = "TIME")]
         #[arg(conflicts_with_all = ["if_token", "keys_from", "prefix", "older_than", "before"])]
         #[arg(conflicts_with = "at")]
         until: Option<String>,
-        /// The result that later calls receive: a command's output, or JSON for a library
-        /// [default: no result]
+        /// The result that later calls receive: a command's output, or JSON for a library. Replaces
+        /// the result of a marked run, or with --if-token and the `operate` permission that of a
+        /// real run [default: no result]
         #[arg(long, value_name = "TEXT")]
         result: Option<String>,
     },
@@ -246,6 +250,9 @@ pub(crate) enum OnceCommand {
         #[arg(long, requires = "prefix", conflicts_with = "interrupted")]
         #[arg(conflicts_with_all = ["names", "keys_from", "if_token"])]
         completed: bool,
+        /// With --completed, also delete the keys whose retention (--keep) has not ended
+        #[arg(long, requires = "completed")]
+        ignore_retention: bool,
         /// On ZooKeeper, delete the keys whose retention has elapsed instead. Requires --prefix,
         /// which may be empty
         #[arg(long, requires = "prefix", conflicts_with_all = ["interrupted", "completed"])]
@@ -268,7 +275,8 @@ pub(crate) struct Bulk {
     /// Key names
     #[arg(required_unless_present_any = ["prefix", "keys_from"], conflicts_with = "prefix")]
     pub(crate) names: Vec<String>,
-    /// Read one key per line, optionally with its token from `once ls --tokens`; `-` reads stdin
+    /// Read one key per line, optionally with its token from `once ls --tokens` and a column
+    /// result=TEXT; `-` reads stdin
     #[arg(long, value_name = "FILE", conflicts_with_all = ["names", "prefix"])]
     pub(crate) keys_from: Option<PathBuf>,
     /// Change the run only if its latest attempt has this fencing token, as shown by `once show`.
@@ -298,4 +306,10 @@ pub(crate) struct Age {
     /// 2026-03-01T14:00:00Z
     #[arg(long, value_name = "TIME", conflicts_with = "older_than")]
     pub(crate) before: Option<jiff::Timestamp>,
+}
+
+impl Age {
+    pub(crate) const fn is_given(self) -> bool {
+        self.older_than.is_some() || self.before.is_some()
+    }
 }

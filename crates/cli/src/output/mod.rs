@@ -9,7 +9,7 @@ pub(crate) mod restore_grace;
 pub(crate) mod text;
 
 use std::fmt::{Display, Write as _};
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, BufWriter, IsTerminal, Write};
 
 use clap::builder::styling::AnsiColor;
 use comfy_table::presets::NOTHING;
@@ -89,7 +89,24 @@ pub(crate) fn stored(mut out: impl Write + IsTerminal, bytes: &[u8]) -> io::Resu
 
 /// Prints a value as pretty-printed JSON.
 pub(crate) fn document(what: &impl Serialize) -> Result<(), Failure> {
-    line(printable_json(&serde_json::to_string_pretty(what).map_err(io::Error::from)?))
+    let mut out = PrintableJson(BufWriter::new(io::stdout().lock()));
+    serde_json::to_writer_pretty(&mut out, what).map_err(io::Error::from)?;
+    writeln!(out)?;
+    Ok(out.flush()?)
+}
+
+/// Applies [`printable_json`] to a stream. `serde_json` never splits a character between writes.
+struct PrintableJson<W>(W);
+
+impl<W: Write> Write for PrintableJson<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write_all(printable_json(&String::from_utf8_lossy(bytes)).as_bytes())?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
 }
 
 /// Prints a value as JSON on a single line.

@@ -178,6 +178,30 @@ fn key_that_was_retried_after_it_was_listed_is_left_unchanged() {
 }
 
 #[test]
+fn faketime_old_keys_are_selected_by_cluster_time_and_retention() {
+    let store = Store::start();
+    store.expect("once pay/kept --keep 90d -- true", &[]);
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let client = Client::builder().url(store.0.url_of(&[1])).connect().await.unwrap();
+        let Ok(Begun::Now(attempt)) = client.once("pay/default").begin_record().await else {
+            panic!("the key is not new");
+        };
+        attempt.done_with_command_output(Output::default()).await.unwrap();
+        client.close().await;
+    });
+    let forget = "once forget --completed --prefix pay/ --yes --older-than";
+
+    let home = crate::home::Home::new();
+    let mut fast = home.command(&Vec::from_iter(forget.split(' ').chain(["30d"])));
+    fast.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1");
+    fast.envs([("FAKETIME", "+31d"), ("DONT_FAKE_MONOTONIC", "1")]);
+    let fast = Finished::run(fast.args(["--url", &store.0.url_of(&[1])]));
+    assert_eq!(fast.stdout, "no completed keys match\n", "{fast:?}");
+
+    assert_eq!(store.json(&format!("{forget} 0s"))["changed"], json!(["pay/default"]));
+}
+
+#[test]
 fn check_fails_for_a_filling_store_until_old_keys_are_forgotten() {
     let store = Store::start();
     store.expect("once kept --keep forever -- true", &[]);
@@ -189,7 +213,10 @@ fn check_fails_for_a_filling_store_until_old_keys_are_forgotten() {
     store.run("once check --all").assert(65, &["80%", "once forget --completed", "--keep"]);
     store.run("once pay/failed --keep forever -- false").assert(1, &[]);
 
-    let forget = "once forget --completed --prefix pay/";
+    store
+        .run("once forget --completed --prefix pay/ --older-than 0s --yes")
+        .assert(0, &["skipping 27 keys", "--ignore-retention"]);
+    let forget = "once forget --completed --ignore-retention --prefix pay/";
     store.run(&format!("{forget} --yes")).assert(64, &["--older-than"]);
     store.expect(&format!("{forget} --older-than 1h --yes"), &["no completed keys match"]);
     store.expect(&format!("{forget} --older-than 0s --dry-run"), &["27 completed keys will be"]);

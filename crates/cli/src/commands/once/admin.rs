@@ -6,7 +6,7 @@ use lockkeeper::{Client, Error, RefusedCode};
 
 use super::key_list::{self, Entry};
 use super::listing::{self, Filter, Listed, restore_period, unknown};
-use super::{acknowledge, check, resolve, set_schedule, show};
+use super::{check, mark_times, resolve, set_schedule, show};
 use crate::args::{Bulk, Confirmation, Global, OnceCommand, Output};
 use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
@@ -18,10 +18,11 @@ use crate::output::{self, Rows, json, stderr_line};
 pub(crate) async fn run(global: &Global, command: OnceCommand) -> Result<u8, Failure> {
     match command {
         OnceCommand::Ls { prefix, all, interrupted, tokens, age, max } => {
-            let (interrupted, before_ms) = (interrupted || tokens, listing::cutoff_ms(age));
+            let client = Target::of(global)?.connect_for_query(global).await?;
+            let interrupted = interrupted || tokens;
+            let before_ms = listing::cutoff_ms(&client, &prefix, age).await?;
             let filter =
                 Filter { prefix: &prefix, all, interrupted, before_ms, ..Filter::default() };
-            let client = Target::of(global)?.connect_for_query(global).await?;
             let listed = listing::list(&client, &filter, max).await?;
             listed.damaged.iter().for_each(|name| stderr_line(&listing::damage(name)));
             match tokens && global.output == Output::Table {
@@ -34,7 +35,7 @@ pub(crate) async fn run(global: &Global, command: OnceCommand) -> Result<u8, Fai
         OnceCommand::Retry(_) => return Err(io::Error::other("`retry` needs a lock").into()),
         OnceCommand::SetSchedule(flags) => set_schedule::run(global, &flags).await?,
         OnceCommand::MarkCompleted { until: Some(until), result, bulk, .. } => {
-            acknowledge::run(global, &until, result, &bulk).await?;
+            mark_times::until(global, &until, result, &bulk).await?;
         }
         OnceCommand::MarkCompleted { at, result, bulk, .. } => {
             resolve::mark_completed(global, &entries(&bulk)?, at, result, &bulk).await?;
@@ -42,13 +43,13 @@ pub(crate) async fn run(global: &Global, command: OnceCommand) -> Result<u8, Fai
         OnceCommand::Forget { expired: true, bulk, .. } => {
             resolve::forget_expired(global, &bulk).await?;
         }
-        OnceCommand::Forget { completed: true, bulk, .. } => {
-            resolve::forget_completed(global, &bulk).await?;
+        OnceCommand::Forget { completed: true, ignore_retention, bulk, .. } => {
+            resolve::forget_completed(global, ignore_retention, &bulk).await?;
         }
         OnceCommand::Forget { interrupted, bulk, .. } => {
             let is_conditional = interrupted
                 || bulk.names.is_empty()
-                || listing::cutoff_ms(bulk.age).is_some()
+                || bulk.age.is_given()
                 || bulk.if_token.is_some();
             match &bulk.names[..] {
                 _ if is_conditional => resolve::forget(global, &entries(&bulk)?, &bulk).await?,
@@ -66,7 +67,7 @@ fn entries(bulk: &Bulk) -> Result<Vec<Entry>, Failure> {
     if let Some(file) = &bulk.keys_from {
         return key_list::read(file);
     }
-    let entry = |key: &String| Entry { key: key.clone(), token: None };
+    let entry = |key: &String| Entry { key: key.clone(), token: None, result: None };
     let mut entries: Vec<_> = bulk.names.iter().map(entry).collect();
     if bulk.names.iter().any(String::is_empty) {
         return Err(Failure::new(Reason::StaleToken, "nothing was changed: the key is empty"));

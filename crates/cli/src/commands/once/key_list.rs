@@ -1,15 +1,16 @@
 //! Reads and writes lists of keys, as editors and spreadsheets save them. A misread key would be
 //! recorded in place of the real one, whose job would then repeat.
 //!
-//! A line has a key, and optionally a second column `token=N`. A bare number would not survive a
-//! spreadsheet, which keeps only 15 of a fencing token's 16 digits.
+//! A line has a key, and optionally the columns `token=N` and `result=TEXT`. A bare number would
+//! not survive a spreadsheet, which keeps only 15 of a fencing token's 16 digits.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
 use crate::output::exit::{Failure, Reason};
-use crate::output::text::decode;
+use crate::output::text::{Printable, decode};
 
 /// The maximum number of keys that one command changes.
 pub(super) const KEYS_MAX: usize = 1_000_000;
@@ -24,6 +25,8 @@ pub(super) struct Entry {
     pub(super) key: String,
     /// The fencing token that the key's latest attempt had when it was listed.
     pub(super) token: Option<u64>,
+    /// The result to store if the key is marked as completed.
+    pub(super) result: Option<String>,
 }
 
 /// Formats one line of a list.
@@ -59,11 +62,22 @@ pub(super) fn read(file: &Path) -> Result<Vec<Entry>, Failure> {
     let entries = parse(&text).map_err(|line| {
         Failure::new(Reason::Usage, format!("line {line} of {shown} is not a single key")).advise(
             "Nothing was changed. Save one key per line, with only the columns that `once ls \
-             --tokens` prints, separated by a tab, a comma or a semicolon. Put a key that contains \
-             a comma or a semicolon in double quotes.",
+             --tokens` prints and a last column result=TEXT, separated by a tab, a comma or a \
+             semicolon. Put a column that contains a comma or a semicolon in double quotes.",
         )
     })?;
-    if entries.len() > KEYS_MAX { Err(too_long()) } else { Ok(entries) }
+    if entries.len() > KEYS_MAX {
+        return Err(too_long());
+    }
+
+    let mut results = HashMap::new();
+    for Entry { key, result, .. } in &entries {
+        if results.insert(key, result).is_some_and(|earlier| earlier != result) {
+            let what = format!("{shown} has different results for the key {}", Printable(key));
+            return Err(Failure::new(Reason::Usage, what).advise("Nothing was changed."));
+        }
+    }
+    Ok(entries)
 }
 
 /// Returns the entries, or the number of the first invalid line.
@@ -83,13 +97,37 @@ fn trim(text: &str) -> &str {
 }
 
 fn parse_line(line: &str) -> Option<Entry> {
+    let Some((columns, separator, cell)) = split_result(line) else { return parse_key(line) };
+    let cell = match cell.starts_with('"') {
+        true => unquote(cell)?,
+        // Another column may follow.
+        false if cell.contains(separator) || split_token(cell).is_some() => return None,
+        false => cell.to_owned(),
+    };
+    let result = cell.strip_prefix("result=").map(str::to_owned);
+    Some(Entry { result, ..parse_key(columns.trim_end_matches(is_padding))? })
+}
+
+/// Splits a line that has a `result=` column into the earlier columns, the separator and the rest.
+fn split_result(line: &str) -> Option<(&str, char, &str)> {
+    let is_quoted = |at: usize| line.starts_with('"') && line[..at].matches('"').count() % 2 == 1;
+    let mut separators = line.char_indices().filter(|(_, c)| SEPARATORS.contains(c));
+    separators.find_map(|(at, separator)| {
+        let rest = line[at + 1..].trim_start_matches(' ');
+        let is_result = rest.strip_prefix('"').unwrap_or(rest).starts_with("result=");
+        (is_result && !is_quoted(at)).then(|| (&line[..at], separator, rest))
+    })
+}
+
+fn parse_key(line: &str) -> Option<Entry> {
     let (cell, separators, token) = match split_token(line) {
         // A spreadsheet quotes only the separator that it uses, so a key may contain the others.
         Some((cell, separator, token)) => (cell, &[separator][..], Some(token)),
         None => (line, &SEPARATORS[..], None),
     };
     let last_word = cell.rsplit_once(char::is_whitespace).map_or("", |(_, last)| last);
-    let has_lost_its_separator = token.is_none() && last_word.starts_with("token=");
+    let is_column = last_word.starts_with("token=") || cell.contains(" result=");
+    let has_lost_its_separator = token.is_none() && is_column;
     let key = match cell.starts_with('"') {
         true => unquote(cell)?,
         false if cell.contains(separators) || cell.ends_with(SEPARATORS) => return None,
@@ -97,7 +135,7 @@ fn parse_line(line: &str) -> Option<Entry> {
         false => cell.to_owned(),
     };
     let is_valid = !key.is_empty() && !key.contains(char::is_control);
-    is_valid.then_some(Entry { key, token })
+    is_valid.then_some(Entry { key, token, result: None })
 }
 
 /// Splits a line that ends with `token=N` into the text before that cell, the separator and the
@@ -119,7 +157,7 @@ mod tests {
     use super::*;
 
     fn entry(key: &str, token: Option<u64>) -> Entry {
-        Entry { key: key.to_owned(), token }
+        Entry { key: key.to_owned(), token, result: None }
     }
 
     #[test]
@@ -170,6 +208,26 @@ mod tests {
             let key = [0, 3, 6, 9].map(|shift| parts[number >> shift & 7]).concat();
             let (line, expected) = (format(&key, 7), [entry(&key, Some(7))]);
             assert_eq!(parse(&line).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn last_column_can_be_a_result() {
+        let json = r#"{"a":1,"b":"x;y"}"#;
+        let quoted = format!("\"result={}\"", json.replace('"', "\"\""));
+        for (line, key, token, result) in [
+            (format!("a\tresult={json}"), "a", None, json),
+            (format!("a\ttoken=7\tresult={json}\t\r"), "a", Some(7), json),
+            (format!("a,token=7, {quoted},,"), "a", Some(7), json),
+            (format!("a;;{quoted}"), "a", None, json),
+            ("\"a,result=1\",result=2".to_owned(), "a,result=1", None, "2"),
+            ("a,result=".to_owned(), "a", None, ""),
+        ] {
+            let expected = Entry { result: Some(result.to_owned()), ..entry(key, token) };
+            assert_eq!(parse(&line), Ok(vec![expected]), "{line}");
+        }
+        for line in ["a,result=1,paid", "a,result=1\ttoken=7", "a result=1", "a,\"result=1"] {
+            assert_eq!(parse(line), Err(1), "{line}");
         }
     }
 

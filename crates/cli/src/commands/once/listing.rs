@@ -14,9 +14,11 @@ use crate::output::text::{Printable, local_time, now_ms};
 /// The number of keys fetched per request.
 const PAGE: u32 = 1_000;
 
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct Filter<'a> {
     pub(super) prefix: &'a str,
+    /// The key after which the list starts.
+    pub(super) after: Option<&'a str>,
     /// Whether to include completed one-time keys.
     pub(super) all: bool,
     /// Whether to list only interrupted keys.
@@ -33,11 +35,19 @@ pub(super) struct Filter<'a> {
     pub(super) before_ms: Option<u64>,
 }
 
-/// Returns the time before which a selected attempt must have started.
-pub(super) fn cutoff_ms(age: Age) -> Option<u64> {
-    let relative = age.older_than.map(|age| u128::from(now_ms()).saturating_sub(age.as_millis()));
-    let absolute = age.before.map(|time| u64::try_from(time.as_millisecond()).unwrap_or(0));
-    absolute.or_else(|| u64::try_from(relative?).ok())
+/// Returns the time before which a selected attempt must have started. An age is measured on the
+/// clock that has stamped the records, if any key has the prefix.
+pub(super) async fn cutoff_ms(
+    client: &Client,
+    prefix: &str,
+    age: Age,
+) -> Result<Option<u64>, Error> {
+    let Some(older_than) = age.older_than else {
+        return Ok(age.before.map(|time| u64::try_from(time.as_millisecond()).unwrap_or(0)));
+    };
+    let page = client.admin().list_onces(prefix, None, false, 1).await?;
+    let now_ms = page.items.first().map_or_else(now_ms, |job| job.now_stamp_ms);
+    Ok(Some(now_ms.saturating_sub(lockkeeper_api::ms(older_than))))
 }
 
 /// The result of [`list`].
@@ -56,6 +66,18 @@ pub(super) async fn list(
     filter: &Filter<'_>,
     max: usize,
 ) -> Result<Listed, Error> {
+    let mut jobs = Vec::new();
+    let listed = visit(client, filter, max, |job| jobs.push(job)).await?;
+    Ok(Listed { jobs, ..listed })
+}
+
+/// Like [`list`], but passes each job to `consume` instead of returning it.
+pub(super) async fn visit(
+    client: &Client,
+    filter: &Filter<'_>,
+    max: usize,
+    mut consume: impl FnMut(JobHealth),
+) -> Result<Listed, Error> {
     let Filter { prefix, all, interrupted, completed, expired, with_problems, .. } = *filter;
     let Filter { before_ms, since_ms, .. } = *filter;
     let matches = |JobHealth { job, problems, .. }: &JobHealth| {
@@ -65,8 +87,9 @@ pub(super) async fn list(
             && before_ms.is_none_or(|before_ms| job.begun_stamp_ms < before_ms)
     };
 
-    let (mut jobs, mut damaged) = (Vec::new(), Vec::new());
-    let mut after = None::<String>;
+    let mut count = 0;
+    let mut damaged = Vec::new();
+    let mut after = filter.after.map(str::to_owned);
     loop {
         let page = match expired {
             true => client.admin().list_expired_onces(prefix, after.as_deref(), PAGE).await?,
@@ -78,17 +101,23 @@ pub(super) async fn list(
         after = page.items.last().filter(|_| page.more).map(|key| key.name.clone());
         let restore = page.doubt.map(RestorePeriod::from);
         let health = |job| health(job, restore).since(since_ms);
-        jobs.extend(page.items.into_iter().map(health).filter(matches));
-        if after.is_none() || jobs.len() > max {
-            let more = jobs.len() > max;
-            jobs.truncate(max);
-            return Ok(Listed { jobs, damaged, more, restore, filling: page.filling });
+        for job in page.items.into_iter().map(health).filter(matches) {
+            count += 1;
+            if count <= max {
+                consume(job);
+            }
+        }
+        if after.is_none() || count > max {
+            let more = count > max;
+            return Ok(Listed { jobs: Vec::new(), damaged, more, restore, filling: page.filling });
         }
     }
 }
 
+/// Judges a job by its store's clock, because this machine's may be wrong.
 pub(super) fn health(job: Once, restore: Option<RestorePeriod>) -> JobHealth {
-    JobHealth::of(job, restore, now_ms())
+    let now_ms = Some(job.now_stamp_ms).filter(|at| *at > 0).unwrap_or_else(now_ms);
+    JobHealth::of(job, restore, now_ms)
 }
 
 /// Returns a job that must have a record, and the cluster's restore period.

@@ -1,12 +1,12 @@
 //! The `once` command, which runs a job once per key, and its administrative subcommands.
 
-mod acknowledge;
 pub(crate) mod admin;
+mod bulk;
 mod check;
 mod input;
 mod key_list;
 mod listing;
-mod mark_run;
+mod mark_times;
 pub(crate) mod options;
 mod repair;
 #[cfg(linux)]
@@ -16,4 +16,5 @@ mod resolve;
 pub(crate) mod run;
 mod set_schedule;
 mod show;
+mod spool;
 mod timing;

@@ -6,11 +6,10 @@
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
-use lockkeeper::views::{Once, OnceState, Output};
-use lockkeeper::{Attempt, Begun, Client, Error, OnceRequest, RefusedCode, Schedule};
-use lockkeeper_api::jobs::{
-    JobHealth, JobProblem, RunId, last_attempt, latest_run, next_due_ms, stored_schedule,
-};
+use lockkeeper::views::{Once, Output};
+use lockkeeper::{Attempt, Begun, Client, Error, Mark, OnceRequest, RefusedCode, Schedule};
+use lockkeeper_api::jobs::{JobHealth, RunId, latest_run, next_due_ms, stored_schedule};
+use lockkeeper_types::once::timeline::{self, Stamp, Token};
 
 use super::timing;
 use crate::args::RunSelection;
@@ -43,9 +42,10 @@ enum Call {
 }
 
 impl Repair {
-    /// Selects the latest run of a key, if `token` is still its last attempt.
-    pub(super) const fn of_token(token: u64) -> Self {
-        Self { run: RunId::Token(token), call: Call::Latest(token), newest_token: token }
+    /// Returns whether `--at` names the job's latest run.
+    pub(super) fn names_latest(job: &Once, by: &RunSelection) -> Result<bool, Failure> {
+        let at_ms = by.at.as_deref().map(|text| parse_time(job, text)).transpose()?;
+        Ok(at_ms.map(RunId::At) == Some(latest_run(job)))
     }
 
     /// Selects a run. Returns `None` if it has completed, or if no run needs a repair.
@@ -53,27 +53,23 @@ impl Repair {
         let job = &health.job;
         let run = match (&by.at, by.if_token) {
             (Some(text), _) => Some(RunId::At(parse_time(job, text)?)),
-            (None, Some(token)) => Some(run_of(job, token)?),
+            (None, Some(token)) => Some(run_of(health, token)?),
             (None, None) => only_run(health)?,
         };
         let Some(run) = run else { return Ok(None) };
         let token = job.attempts.last().copied().unwrap_or(0);
         let newest_token = job.history.iter().map(|run| run.token).fold(token, u64::max);
-        let other_time = match run {
-            RunId::At(at_ms) if run != latest_run(job) => Some(at_ms),
-            _ => None,
-        };
-        let state = other_time.map_or(Some(job.state), |at| Some(last_attempt(job, at)?.state));
-        let call = match (state, other_time, job.every) {
-            (Some(OnceState::Done), ..) => return Ok(None),
-            (Some(OnceState::Running), ..) => {
+
+        let call = match (health.timeline(|it| it.repair_of(run.into())), job.every) {
+            (timeline::Repair::Resolved, _) => return Ok(None),
+            (timeline::Repair::InProgress, _) => {
                 return Err(failure(job, Reason::Busy, "that run is still in progress"));
             }
-            (_, None, _) => Call::Latest(token),
-            (_, Some(at_ms), Some(every)) if at_ms == next_due_ms(job) => {
+            (timeline::Repair::Latest(token), _) => Call::Latest(token.0),
+            (timeline::Repair::Other(Stamp(at_ms)), Some(every)) if at_ms == next_due_ms(job) => {
                 lost_interval(health, every)?
             }
-            (_, Some(at_ms), _) => {
+            (timeline::Repair::Other(Stamp(at_ms)), _) => {
                 let (schedule, at) = (schedule_of(job)?, system_time(at_ms));
                 let is_due =
                     at_ms >= next_due_ms(job) && schedule.time_of(SystemTime::now())? == at;
@@ -110,22 +106,25 @@ impl Repair {
         if is_selected { Ok(Some(attempt)) } else { attempt.undone().await.map(|()| None) }
     }
 
-    /// Completes the run with an attempt that does no work. Returns `false` if the run has changed.
+    /// Returns whether the run will exist only in the history, which has no results.
+    pub(super) const fn is_catch_up(&self) -> bool {
+        matches!(self.call, Call::CatchUp(..))
+    }
+
+    /// Records the run as completed, in one request.
     pub(super) async fn mark(
         &self,
         client: &Client,
         name: &str,
         output: Output,
-    ) -> Result<bool, Error> {
-        let request = self.request(client, name).purpose("mark-completed");
-        let begun = match request.wait_at_most(Duration::ZERO).begin_record().await {
-            Err(error) if self.is_outdated(&error) => return Ok(false),
-            begun => begun?,
+    ) -> Result<(), Error> {
+        let admin = client.admin();
+        let mark = match self.call.clone() {
+            Call::Latest(token) => return admin.complete_interrupted(name, token, output).await,
+            Call::Due(schedule, at) | Call::CatchUp(schedule, at) => Mark::At(schedule, at),
+            Call::Interval(_) => Mark::LostInterval,
         };
-        match self.admit(begun).await? {
-            Some(attempt) => attempt.mark_completed(output).await.map(|()| true),
-            None => Ok(false),
-        }
+        admin.mark_completed(name, mark, self.newest_token, output).await
     }
 }
 
@@ -155,9 +154,7 @@ fn show_advice(name: &str) -> String {
 /// A run with an interval is recorded at the present time, and so delays the next run. That is
 /// right only while a run that a restore has lost could still delay it.
 fn lost_interval(health: &JobHealth, every: Duration) -> Result<Call, Failure> {
-    let mut repaired = health.job.clone();
-    repaired.asked_stamp_ms = now_ms();
-    if health.restore.is_some_and(|restore| restore.may_be_repeated_by(&repaired)) {
+    if health.restore.is_some_and(|restore| restore.may_be_repeated_by(&health.job, now_ms())) {
         return Ok(Call::Interval(every));
     }
     let what = "nothing was changed: the job has an interval, so its next run would be skipped";
@@ -204,31 +201,20 @@ fn parse_time(job: &Once, text: &str) -> Result<u64, Failure> {
 }
 
 /// Returns the run whose last attempt has the fencing token `token`.
-fn run_of(job: &Once, token: u64) -> Result<RunId, Failure> {
-    if job.attempts.last() == Some(&token) {
-        return Ok(latest_run(job));
-    }
-    let attempt = job.history.iter().find(|run| run.token == token);
-    let is_last = |at: &u64| last_attempt(job, *at).is_some_and(|run| run.token == token);
-    let at = attempt.and_then(|run| run.scheduled_stamp_ms).filter(is_last);
+fn run_of(health: &JobHealth, token: u64) -> Result<RunId, Failure> {
+    let run = health.timeline(|timeline| timeline.run_of(Token(token)));
     let what = "that token is not the latest attempt of a run, so nothing was changed";
-    at.map(RunId::At).ok_or_else(|| failure(job, Reason::StaleToken, what))
+    run.map(Into::into).ok_or_else(|| failure(&health.job, Reason::StaleToken, what))
 }
 
 /// Returns the run of the job's current problem, or else its only unrepaired time.
 fn only_run(health: &JobHealth) -> Result<Option<RunId>, Failure> {
-    let runs = |is_current: bool| -> Vec<_> {
-        let problems = health.problems.iter().filter(|it| it.is_current() == is_current);
-        problems.flat_map(JobProblem::runs).collect()
-    };
-    let runs = Some(runs(true)).filter(|it| !it.is_empty()).unwrap_or_else(|| runs(false));
-    if runs.is_empty() && health.job.every.is_some() && health.job.is_overdue {
-        return Ok(Some(RunId::At(next_due_ms(&health.job))));
-    }
+    let runs = health.timeline(|timeline| timeline.repair_candidates(CHOICES_MAX));
+    let runs: Vec<_> = runs.into_iter().map(RunId::from).collect();
     if runs.len() <= 1 {
         return Ok(runs.first().copied());
     }
-    let options: Vec<_> = runs.iter().take(CHOICES_MAX).map(|run| run.option().join(" ")).collect();
+    let options: Vec<_> = runs.iter().map(|run| run.option().join(" ")).collect();
     Err(Failure::new(Reason::Usage, "not run: several runs need a repair")
         .about(&health.job.name)
         .advise(format!("Select one with {}.", options.join(", or "))))

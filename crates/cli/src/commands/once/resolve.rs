@@ -1,79 +1,36 @@
-//! `once mark-completed` and the bulk forms of `once forget`, which change many keys.
-//!
-//! Each change names the attempt that was listed, so it cannot affect a later one.
+//! Selects the keys of `once mark-completed`, and of the bulk forms of `once forget`.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
-use lockkeeper::views::{self, Once, OnceState};
-use lockkeeper::{Client, Error, RefusedCode};
-use parking_lot::Mutex;
-use serde_json::json;
-use tokio::task::JoinSet;
-use tokio::time::timeout;
+use lockkeeper::Client;
+use lockkeeper::views::{Once, OnceState};
+use lockkeeper_api::jobs::JobHealth;
 
-use super::key_list::{Entry, KEYS_MAX};
+use super::bulk::{Action, Key, NO_RECORD, Replaced, Selection, as_output};
+use super::key_list::Entry;
 use super::listing::{self, Filter, restore_period};
-use super::mark_run;
-use super::options::reserved_key_advice;
-use crate::args::{Bulk, Confirmation, Global, Output, RunSelection};
+use super::mark_times;
+use super::repair::Repair;
+use crate::args::{Bulk, Global, Output, RunSelection};
 use crate::connect::target::Target;
+use crate::output;
 use crate::output::exit::{Failure, Reason};
 use crate::output::json::RestorePeriod;
-use crate::output::prompt::confirm;
-use crate::output::text::{Printable, count, local_time, rfc3339};
-use crate::output::{self, Rows};
-
-/// The number of keys that are listed before a prompt. A dry run lists all keys.
-const SHOWN_MAX: usize = 20;
-
-/// Each connection handles one request at a time, so a long list uses several.
-const CONNECTIONS_MAX: usize = 16;
-const KEYS_PER_CONNECTION_MIN: usize = 100;
+use crate::output::text::{Printable, count, local_time};
 
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-const NO_RECORD: &str = "it has no record";
-
-const NOT_IMPORTED: &str = "it has no record, and the cluster is trusted";
+/// The number of listed records that are kept in memory at a time.
+const BATCH: usize = 10_000;
 
 const LOST_RUN: &str =
     "a later run may be missing from the backup; name it with --at, as `once check` shows";
 
 const MISSED_RUN: &str = "; to mark another run, name it with --at, as `once check` shows";
 
-#[derive(Clone)]
-enum Action {
-    Complete(views::Output),
-    Forget,
-    ForgetCompleted,
-    ForgetExpired,
-}
-
-/// The state that the connections share.
-#[derive(Default)]
-struct Progress {
-    /// The keys that have not been sent yet, and their tokens. The next one is last.
-    pending: Vec<(String, u64)>,
-    changed: Vec<String>,
-    /// The keys that have changed since they were listed, and how.
-    rejected: Vec<(String, &'static str)>,
-    /// The error that stopped the command.
-    failure: Option<Failure>,
-}
-
-/// The keys that a command will change.
-#[derive(Default)]
-struct Selection {
-    keys: Vec<Once>,
-    /// The named keys without a record, which may have completed after the backup.
-    lost: Vec<String>,
-    /// The named keys that cannot be changed, and why.
-    rejected: Vec<(String, &'static str)>,
-    before_ms: Option<u64>,
-    restore: Option<RestorePeriod>,
-}
+const REAL_RUN: &str = "it has really completed, with another result; to replace that result, \
+    name the run with --if-token";
 
 pub(super) async fn mark_completed(
     global: &Global,
@@ -82,17 +39,21 @@ pub(super) async fn mark_completed(
     result: Option<String>,
     bulk: &Bulk,
 ) -> Result<(), Failure> {
-    // An empty output never makes a record larger, so it also fits in a full store.
-    let output = views::Output { result: result.unwrap_or_default().into(), errors: Vec::new() };
     let client = Target::of(global)?.connect_for_query(global).await?;
     let run = RunSelection { at, if_token: bulk.if_token };
     match entries {
         [entry] if run.at.is_some() || run.if_token.is_some() => {
-            let (name, record) = (&entry.key, client.admin().get_once(&entry.key).await?);
+            let record = client.admin().get_once(&entry.key).await?;
             let is_earlier = |it: Once| it.schedule.is_some() && Some(token(&it)) != run.if_token;
             if run.at.is_some() || record.is_some_and(is_earlier) {
-                let (health, _) = listing::get(global, &client, name).await?;
-                return mark_run::run(global, &client, (&health, &run), output, bulk).await;
+                let (health, _) = listing::get(global, &client, &entry.key).await?;
+                let repair = Repair::select(&health, &run)?;
+                let replaces_result = result.is_some()
+                    && repair.is_none()
+                    && Repair::names_latest(&health.job, &run)?;
+                if !replaces_result {
+                    return mark_times::one(global, &client, &health, repair, result, bulk).await;
+                }
             }
         }
         _ if run.at.is_some() => {
@@ -100,69 +61,156 @@ pub(super) async fn mark_completed(
         }
         _ => {}
     }
-    let selection = select(global, &client, entries, bulk).await?;
-    apply(global, client, selection, Action::Complete(output), bulk).await
+    mark_keys(global, client, entries, result, bulk).await
+}
+
+/// Marks the latest runs of the keys among `entries`, or under `--prefix`.
+async fn mark_keys(
+    global: &Global,
+    client: Client,
+    entries: &[Entry],
+    result: Option<String>,
+    bulk: &Bulk,
+) -> Result<(), Failure> {
+    let visit = |selection: &mut Selection, found: Found<'_>| match found {
+        Found::Interrupted(health, entry) => {
+            let mut key = Key::of(&health);
+            key.result = entry.and_then(|entry| entry.result.clone());
+            selection.add(&key)
+        }
+        Found::Lost(entry) => selection.add(&Key::lost(&entry.key, entry.result.clone())),
+        Found::Completed(health, entry) => {
+            let is_stored = |it: &&String| health.job.output == Some(as_output(it));
+            match entry.result.as_ref().or(result.as_ref()).filter(|it| !is_stored(it)) {
+                Some(result) => replace_result(selection, &health, result, bulk),
+                None => note_completed(global, &health),
+            }
+        }
+    };
+    let selection = select(global, &client, entries, bulk, visit).await?;
+    selection.apply(global, client, &Action::Complete(result.unwrap_or_default()), bulk).await
+}
+
+/// Selects a completed key for a new result. The token of a list names an interrupted attempt, so
+/// only `--if-token` can name a real run.
+fn replace_result(
+    selection: &mut Selection,
+    health: &JobHealth,
+    result: &str,
+    bulk: &Bulk,
+) -> Result<(), Failure> {
+    let job = &health.job;
+    let is_marked = job.history.iter().any(|run| run.token == token(job) && run.is_marked);
+    let mut key = Key::of(health);
+    key.result = Some(result.to_owned());
+    key.replaces = match is_marked {
+        true => Some(Replaced::MarkedResult),
+        false if bulk.if_token == Some(token(job)) => Some(Replaced::RealResult),
+        false => return selection.reject(&job.name, REAL_RUN),
+    };
+    selection.add(&key)
+}
+
+fn note_completed(global: &Global, health: &JobHealth) -> Result<(), Failure> {
+    let more = if health.problems.is_empty() { "" } else { MISSED_RUN };
+    note(global, format!("{}: already completed{more}", Printable(&health.job.name)))
 }
 
 pub(super) async fn forget(global: &Global, entries: &[Entry], bulk: &Bulk) -> Result<(), Failure> {
     let client = Target::of(global)?.connect_for_query(global).await?;
-    let mut selection = select(global, &client, entries, bulk).await?;
-    selection.rejected.extend(selection.lost.drain(..).map(|name| (name, NO_RECORD)));
-    let restore = selection.restore;
-    let mut skip = |kind: &str, is_skipped: &dyn Fn(&Once) -> bool| match selection
-        .keys
-        .extract_if(.., |key| is_skipped(key))
-        .count() as u64
-    {
-        0 => Ok(()),
-        _ if bulk.if_token.is_some() => {
-            Err(Failure::new(Reason::Usage, format!("--if-token cannot forget this {kind}")))
+    let (mut recurring, mut unknown) = (0, 0);
+    let visit = |selection: &mut Selection, found: Found<'_>| {
+        match found {
+            // Without its record, a recurring job could repeat a run and is never overdue.
+            Found::Interrupted(health, _) if health.job.is_recurring() => recurring += 1,
+            // Such a run may have been completed after the backup.
+            Found::Interrupted(health, _) if health.restore.is_some() => unknown += 1,
+            Found::Interrupted(health, _) => selection.add(&Key::of(&health))?,
+            Found::Lost(entry) => selection.reject(&entry.key, NO_RECORD)?,
+            Found::Completed(health, _) => note_completed(global, &health)?,
         }
-        skipped => note(global, format!("skipping {}", count(skipped, kind))),
+        Ok(())
     };
-    // Without its record, a recurring job could repeat a run and is never reported as overdue.
-    skip("recurring key", &Once::is_recurring)?;
-    // Such a run may have been completed after the backup.
-    skip("unknown key", &|key| restore.is_some_and(|restore| restore.may_hide_run_of(key)))?;
-    apply(global, client, selection, Action::Forget, bulk).await
+    let selection = select(global, &client, entries, bulk, visit).await?;
+
+    for (skipped, kind) in [(recurring, "recurring key"), (unknown, "unknown key")] {
+        if skipped > 0 && bulk.if_token.is_some() {
+            let what = format!("--if-token cannot forget this {kind}");
+            return Err(Failure::new(Reason::Usage, what));
+        }
+        if skipped > 0 {
+            note(global, format!("skipping {}", count(skipped, kind)))?;
+        }
+    }
+    selection.apply(global, client, &Action::Forget, bulk).await
 }
 
-pub(super) async fn forget_completed(global: &Global, bulk: &Bulk) -> Result<(), Failure> {
-    let Some(before_ms) = listing::cutoff_ms(bulk.age) else {
+pub(super) async fn forget_completed(
+    global: &Global,
+    ignores_retention: bool,
+    bulk: &Bulk,
+) -> Result<(), Failure> {
+    if !bulk.age.is_given() {
         return Err(Failure::new(Reason::Usage, "--completed requires --older-than or --before")
             .advise(
                 "A forgotten job can run again, so choose an age at which no caller retries.",
             ));
-    };
+    }
     let client = Target::of(global)?.connect_for_query(global).await?;
-    let (prefix, before_ms) = (bulk.prefix.as_deref().unwrap_or_default(), Some(before_ms));
+    let prefix = bulk.prefix.as_deref().unwrap_or_default();
+    let before_ms = listing::cutoff_ms(&client, prefix, bulk.age).await?;
+
+    // A record whose retention has ended is no longer listed.
+    let (mut selection, mut retained) = (Selection::new(before_ms), 0);
     let filter = Filter { prefix, all: true, completed: true, before_ms, ..Filter::default() };
-    let keys = matching(&client, &filter).await?;
-    let selection = Selection { keys, before_ms, ..Selection::default() };
-    apply(global, client, selection, Action::ForgetCompleted, bulk).await
+    let visit = |health: JobHealth| {
+        if health.job.has_retention && !ignores_retention {
+            retained += 1;
+            return Ok(());
+        }
+        selection.add(&Key::of(&health))
+    };
+    for_each_match(&client, filter, visit).await?;
+
+    if retained > 0 && !global.quiet {
+        output::stderr_line(&format!(
+            "skipping {} whose retention has not ended; --ignore-retention includes them",
+            count(retained, "key")
+        ));
+    }
+    selection.apply(global, client, &Action::ForgetCompleted, bulk).await
 }
 
 pub(super) async fn forget_expired(global: &Global, bulk: &Bulk) -> Result<(), Failure> {
     let client = Target::of(global)?.connect_for_query(global).await?;
-    let (mut keys, before_ms) = (Vec::new(), listing::cutoff_ms(bulk.age));
+    let prefix = bulk.prefix.as_deref().unwrap_or_default();
+    let before_ms = listing::cutoff_ms(&client, prefix, bulk.age).await?;
+
     // The other stores delete such records themselves.
+    let mut selection = Selection::new(before_ms);
     if client.promises().engine == "zookeeper" {
-        let prefix = bulk.prefix.as_deref().unwrap_or_default();
         // This machine's clock only selects the candidates.
         let filter = Filter { prefix, expired: true, before_ms, ..Filter::default() };
-        keys = matching(&client, &filter).await?;
+        for_each_match(&client, filter, |health| selection.add(&Key::of(&health))).await?;
     }
-    let selection = Selection { keys, before_ms, ..Selection::default() };
-    apply(global, client, selection, Action::ForgetExpired, bulk).await
+    selection.apply(global, client, &Action::ForgetExpired, bulk).await
 }
 
-async fn matching(client: &Client, filter: &Filter<'_>) -> Result<Vec<Once>, Failure> {
-    let found = listing::list(client, filter, KEYS_MAX).await?;
-    if found.more {
-        return Err(Failure::new(Reason::Limit, format!("more than {KEYS_MAX} keys match"))
-            .advise("Nothing was changed. Use a longer --prefix, or --before."));
+async fn for_each_match(
+    client: &Client,
+    filter: Filter<'_>,
+    mut visit: impl FnMut(JobHealth) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut after = None::<String>;
+    loop {
+        let rest = Filter { after: after.as_deref(), ..filter };
+        let found = listing::list(client, &rest, BATCH).await?;
+        after = found.jobs.last().map(|health| health.job.name.clone());
+        found.jobs.into_iter().try_for_each(&mut visit)?;
+        if !found.more {
+            return Ok(());
+        }
     }
-    Ok(found.jobs.into_iter().map(|health| health.job).collect())
 }
 
 /// Prints a line unless the output is JSON.
@@ -170,43 +218,60 @@ pub(super) fn note(global: &Global, text: String) -> Result<(), Failure> {
     if global.output == Output::Json { Ok(()) } else { output::line(text) }
 }
 
-/// Selects the interrupted keys among `entries`, or under `--prefix`.
+/// A key that a command may change.
+enum Found<'a> {
+    /// It has an entry unless `--prefix` has selected it.
+    Interrupted(JobHealth, Option<&'a Entry>),
+    Completed(JobHealth, &'a Entry),
+    /// A key without a record, which may have completed after the backup.
+    Lost(&'a Entry),
+}
+
+/// Visits the interrupted keys under `--prefix`, and the keys among `entries` that may be changed.
 async fn select(
     global: &Global,
     client: &Client,
     entries: &[Entry],
     bulk: &Bulk,
+    mut visit: impl FnMut(&mut Selection, Found<'_>) -> Result<(), Failure>,
 ) -> Result<Selection, Failure> {
-    let (before_ms, restore) =
-        (listing::cutoff_ms(bulk.age), restore_period(global, client, "").await?);
+    let prefix = bulk.prefix.as_deref().unwrap_or_default();
+    let before_ms = listing::cutoff_ms(client, prefix, bulk.age).await?;
+    let restore = restore_period(global, client, "").await?;
     if let Some(restore) = restore {
         note(global, restore.describe(local_time))?;
     }
-    let (mut keys, mut lost, mut rejected) = (Vec::new(), Vec::new(), Vec::new());
+
+    let mut selection = Selection::new(before_ms);
     if let Some(prefix) = &bulk.prefix {
         let filter = Filter { prefix, interrupted: true, before_ms, ..Filter::default() };
-        keys = matching(client, &filter).await?;
+        let visit = |health| visit(&mut selection, Found::Interrupted(health, None));
+        for_each_match(client, filter, visit).await?;
     }
+
+    let mut last_visited = None;
     for entry in entries.iter().collect::<BTreeSet<_>>() {
-        match (entry.key.clone(), client.admin().get_once(&entry.key).await?) {
-            (name, None) if restore.is_some() && entry.token.is_none_or(|it| it == 0) => {
-                lost.push(name)
+        let key = client.admin().get_once(&entry.key).await?;
+        let found = match key {
+            None if restore.is_some() && entry.token.is_none_or(|it| it == 0) => {
+                Ok(Found::Lost(entry))
             }
-            (name, None) => rejected.push((name, NO_RECORD)),
-            (name, Some(key)) => match obstacle(&key, entry.token, before_ms, restore) {
-                Some(why) => rejected.push((name, why)),
-                None if key.state == OnceState::Done => {
-                    let has_more = !listing::health(key, restore).problems.is_empty();
-                    let more = if has_more { MISSED_RUN } else { "" };
-                    note(global, format!("{}: already completed{more}", Printable(&name)))?;
-                }
-                None => keys.push(key),
-            },
+            None => Err(NO_RECORD),
+            Some(key) if let Some(why) = obstacle(&key, entry.token, before_ms, restore) => {
+                Err(why)
+            }
+            Some(key) if key.state == OnceState::Done => {
+                Ok(Found::Completed(listing::health(key, restore), entry))
+            }
+            Some(key) => Ok(Found::Interrupted(listing::health(key, restore), Some(entry))),
+        };
+        match found {
+            Err(why) => selection.reject(&entry.key, why)?,
+            Ok(_) if last_visited.replace(&entry.key) == Some(&entry.key) => {}
+            Ok(found) => visit(&mut selection, found)?,
         }
     }
-    keys.dedup_by(|key, previous| key.name == previous.name);
-    lost.dedup();
-    Ok(Selection { keys, lost, rejected, before_ms, restore })
+    Ok(selection)
 }
 
 /// Returns why a named key must not be changed. Its latest attempt must be the one that the
@@ -237,161 +302,4 @@ fn has_completed(key: &Once, attempt: u64) -> bool {
 
 pub(super) fn token(key: &Once) -> u64 {
     key.attempts.last().copied().unwrap_or(0)
-}
-
-/// Lists the keys, asks for confirmation and changes them.
-async fn apply(
-    global: &Global,
-    client: Client,
-    Selection { keys, lost, mut rejected, before_ms, restore }: Selection,
-    action: Action,
-    &Bulk { yes, dry_run, age, .. }: &Bulk,
-) -> Result<(), Failure> {
-    let (is_json, total) = (global.output == Output::Json, keys.len() + lost.len());
-    let recorded = keys.iter().map(|key| (key.name.clone(), token(key)));
-    let runs: Vec<_> = recorded.chain(lost.iter().map(|name| (name.clone(), 0))).collect();
-    let selected: Vec<_> = runs.iter().map(|(name, _)| name.clone()).collect();
-    let (done, effect) = match action {
-        Action::Complete(_) => ("marked as completed", "Their work will not be repeated."),
-        Action::Forget | Action::ForgetCompleted => {
-            ("forgotten", "The next call for each key will run its job again.")
-        }
-        Action::ForgetExpired => ("forgotten", "Their records no longer prevent a run."),
-    };
-    let kind = match action {
-        Action::ForgetCompleted => "completed key",
-        Action::ForgetExpired => "expired key",
-        Action::Complete(_) | Action::Forget => "interrupted key",
-    };
-    let describe = |number: usize| count(number as u64, kind);
-    if !is_json && total > 0 {
-        preview(&keys, &lost, restore, if dry_run { total } else { SHOWN_MAX })?;
-        output::line(format!("  {} will be {done}. {effect}", describe(total)))?;
-        if let Some(before_ms) = before_ms.filter(|_| dry_run && age.older_than.is_some()) {
-            let time = rfc3339(before_ms);
-            output::line(format!("  Later, --older-than selects more keys. Use --before {time}."))?;
-        }
-    }
-    let mut progress = Progress::default();
-    let is_decided = total == 0 || (is_json && dry_run);
-    if !is_decided && confirm(Confirmation { yes, dry_run, now: false }, "Continue?")? {
-        progress = change(global, client, runs, action).await;
-        rejected.append(&mut progress.rejected);
-        note(global, format!("{done}: {} of {}", progress.changed.len(), describe(total)))?;
-    } else if total == 0 {
-        note(global, format!("no {kind}s match"))?;
-    }
-    for (name, why) in &rejected {
-        note(global, format!("{}: not changed: {why}", Printable(name)))?;
-    }
-    let Progress { changed, failure, .. } = progress;
-    if is_json {
-        let rejected: Vec<_> = rejected.iter().map(|(name, _)| name).collect();
-        output::document(
-            &json!({ "selected": selected, "changed": changed, "rejected": rejected }),
-        )?;
-    }
-    match (failure, rejected.len() as u64) {
-        (Some(failure), _) => Err(failure),
-        (None, 0) => Ok(()),
-        (None, rejected_count) => {
-            let what = format!("cannot change {}", count(rejected_count, "key"));
-            let is_missing = rejected.iter().any(|(_, why)| *why == NO_RECORD);
-            let advice = reserved_key_advice().filter(|_| is_missing);
-            Err(Failure::new(Reason::StaleToken, what)
-                .advise(advice.as_deref().unwrap_or("Check them with `once show`.")))
-        }
-    }
-}
-
-fn preview(
-    keys: &[Once],
-    lost: &[String],
-    restore: Option<RestorePeriod>,
-    shown_max: usize,
-) -> Result<(), Failure> {
-    let mut rows = Rows::new(&["KEY", "STATE", "BEGUN", "BY", ">TOKEN"]);
-    for key in keys.iter().take(shown_max) {
-        rows.add(vec![
-            Printable(&key.name).to_string(),
-            listing::health(key.clone(), restore).state(),
-            local_time(key.begun_stamp_ms),
-            Printable(&key.host).to_string(),
-            token(key).to_string(),
-        ]);
-    }
-    for name in lost.iter().take(shown_max.saturating_sub(keys.len())) {
-        let name = Printable(name).to_string();
-        rows.add([&name, "UNKNOWN, no record", "-", "-", "-"].map(str::to_owned).into());
-    }
-    rows.print("")?;
-    match (keys.len() + lost.len()).saturating_sub(shown_max) {
-        0 => Ok(()),
-        more => output::line(format!("… and {more} more; --dry-run lists all keys")),
-    }
-}
-
-async fn change(
-    global: &Global,
-    client: Client,
-    mut keys: Vec<(String, u64)>,
-    action: Action,
-) -> Progress {
-    let mut clients = vec![client];
-    while clients.len() < (keys.len() / KEYS_PER_CONNECTION_MIN).min(CONNECTIONS_MAX) {
-        let connect = async { Target::of(global)?.connect_for_query(global).await };
-        // Further connections only save time.
-        let Ok(client) = connect.await else { break };
-        clients.push(client);
-    }
-    keys.reverse();
-    let progress = Arc::new(Mutex::new(Progress { pending: keys, ..Progress::default() }));
-    let work = |client| work(client, action.clone(), Arc::clone(&progress));
-    clients.into_iter().map(work).collect::<JoinSet<_>>().join_all().await;
-    std::mem::take(&mut *progress.lock())
-}
-
-async fn work(client: Client, action: Action, progress: Arc<Mutex<Progress>>) {
-    let next = || progress.lock().pending.pop();
-    while let Some((name, if_token)) = next() {
-        let admin = client.admin();
-        let result = match &action {
-            Action::Complete(output) => {
-                admin.complete_interrupted(&name, if_token, output.clone()).await
-            }
-            Action::Forget => admin.forget_interrupted(&name, if_token).await,
-            Action::ForgetCompleted => admin.forget_once(&name, if_token).await,
-            Action::ForgetExpired => admin.forget_expired(&name).await,
-        };
-        let progress = &mut *progress.lock();
-        match result {
-            Ok(()) => progress.changed.push(name),
-            // A sweep has deleted the record since it was listed.
-            Err(Error::Refused(it))
-                if it.code == RefusedCode::NotBegun && matches!(action, Action::ForgetExpired) =>
-            {
-                progress.changed.push(name);
-            }
-            Err(Error::Busy { .. }) => progress.rejected.push((name, "a client holds its lock")),
-            Err(Error::Refused(it))
-                if it.code == RefusedCode::StaleToken
-                    && matches!(action, Action::ForgetExpired) =>
-            {
-                progress.rejected.push((name, "it has not expired on ZooKeeper's clock"));
-            }
-            Err(Error::Refused(it)) if it.code == RefusedCode::NotBegun && if_token == 0 => {
-                progress.rejected.push((name, NOT_IMPORTED));
-            }
-            Err(Error::Refused(it))
-                if matches!(it.code, RefusedCode::StaleToken | RefusedCode::NotBegun) =>
-            {
-                progress.rejected.push((name, "it has been retried or resolved"));
-            }
-            Err(error) => {
-                progress.pending.clear();
-                progress.failure.get_or_insert_with(|| Failure::from(error).about(&name));
-            }
-        }
-    }
-    let _ = timeout(CLOSE_TIMEOUT, client.close()).await;
 }
