@@ -42,9 +42,9 @@ const SUMMARIES = {
   backup: "completed",
   billing: "completed, unrepaired times",
   forced: "failed (exit code 7), forced run, unrepaired times; last regular run: completed",
-  retried: "running, catch-up run; last regular run: completed",
+  retried: "running, catch-up run, unrepaired times; last regular run: completed",
   "never-starts": "registered, overdue, unrepaired times",
-  "order/marked": "completed, marked after exit code 1",
+  "order/marked": "marked as completed after exit code 1",
   "order/interrupted": "interrupted",
 };
 
@@ -91,7 +91,7 @@ test("several days of runs", async (t) => {
       all.map((it) => it.querySelector("rect").getBBox().height));
     assert.ok(bars[1] === Math.max(...bars) && bars[2] === 0, `the bars are ${bars}`);
     assert.deepEqual(await page.locator(".job h3").allInnerTexts(),
-      ["billing", "forced", "never-starts", "backup", "retried"]);
+      ["billing", "forced", "never-starts", "retried", "backup"]);
     await checkPage(page, "nights");
 
     const phone = await newPage(t, await cluster.ui("viewer"), PHONE);

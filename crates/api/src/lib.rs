@@ -21,7 +21,6 @@ mod words;
 pub use action::{EndSession, Error, ErrorDetails, Preview, Unlock};
 pub use explain::{Explanation, Link, Problem};
 pub use history::{Gap, History, HistoryEntry, Time};
-pub use jobs::RecentTime;
 pub use jobs::record::*;
 pub use restore::RestorePeriod;
 pub use state::*;

@@ -1,9 +1,7 @@
-//! What a restored cluster cannot know about run-once jobs.
+//! The period for which a restored cluster has no records of run-once jobs.
 
-use lockkeeper_types::once::{self, EARLY_MS_MAX};
-use lockkeeper_types::views::{self, OnceState};
-
-use crate::ms;
+use lockkeeper_types::once::timeline::{self, RestoreGap, Stamp};
+use lockkeeper_types::views;
 
 /// The period from the last change in a backup until its restore, in Unix milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,29 +18,24 @@ impl From<(u64, u64)> for RestorePeriod {
     }
 }
 
+impl From<RestorePeriod> for RestoreGap {
+    fn from(period: RestorePeriod) -> Self {
+        Self { since: Stamp(period.since_ms), until: Stamp(period.until_ms) }
+    }
+}
+
 impl RestorePeriod {
     /// Returns whether the key's latest run comes from the backup, and may have been completed,
     /// retried or followed by another run in this period.
     #[must_use]
     pub fn may_hide_run_of(self, key: &views::Once) -> bool {
-        let next_ms = match &key.schedule {
-            Some(schedule) => Some(schedule.next_stamp_ms.saturating_sub(EARLY_MS_MAX)),
-            None => spacing_ms(key).map(|spacing| key.asked_stamp_ms.saturating_add(spacing)),
-        };
-        let could_run = match key.state {
-            OnceState::Running => false,
-            OnceState::Done | OnceState::Registered => {
-                next_ms.is_some_and(|next_ms| next_ms <= self.until_ms)
-            }
-            _ => true,
-        };
-        could_run && key.begun_stamp_ms <= self.until_ms.max(self.since_ms)
+        RestoreGap::from(self).may_hide_run_of(&timeline::view(key))
     }
 
-    /// Returns whether the latest run of a recurring key could repeat a run from this period.
+    /// Returns whether a recurring key's run at `at_ms` could repeat a run from this period.
     #[must_use]
-    pub fn may_be_repeated_by(self, key: &views::Once) -> bool {
-        key.asked_stamp_ms <= self.until_ms.saturating_add(spacing_ms(key).unwrap_or(EARLY_MS_MAX))
+    pub fn may_be_repeated_by(self, key: &views::Once, at_ms: u64) -> bool {
+        RestoreGap::from(self).may_be_repeated_by(&timeline::view(key), Stamp(at_ms))
     }
 
     /// Describes the period in two sentences. `time` formats a timestamp.
@@ -54,9 +47,4 @@ impl RestorePeriod {
             time(self.until_ms)
         )
     }
-}
-
-/// Returns the shortest time between two runs of a key that has an interval.
-fn spacing_ms(key: &views::Once) -> Option<u64> {
-    key.every.map(|every| once::spacing_ms(ms(every)))
 }

@@ -77,6 +77,7 @@ impl Cause {
 words! {
     /// The kind of a [`JobProblem`](crate::jobs::JobProblem).
     JobProblemKind {
+        Future = "future",
         Unknown = "unknown",
         Interrupted = "interrupted",
         Overdue = "overdue",
@@ -105,8 +106,8 @@ words! {
         Due = "due",
         Missed = "missed",
         Unknown = "unknown",
-        /// The time has no run, but an operator or a later run has made up for it.
-        Repaired = "repaired",
+        Marked = "marked",
+        Superseded = "superseded",
         Registered = "registered",
     }
 }

@@ -1,11 +1,12 @@
 //! Run-once keys and their runs, as `-o json`, the HTTP API and the console show them.
 
+use lockkeeper_types::once::timeline::{self, Entry, TimeState};
 use lockkeeper_types::views::{self, OnceState};
 use serde::Serialize;
 
-use super::{JobHealth, JobProblem, RecentTime};
+use super::{JobHealth, JobProblem};
 use crate::text::{rfc3339, run_state};
-use crate::{JobProblemKind, RecordState, RunState, ms};
+use crate::{JobProblemKind, RecordState, RunState, Time, ms};
 
 /// The number of recent scheduled times that are shown.
 const TIMES_SHOWN: usize = 20;
@@ -21,7 +22,7 @@ pub struct Once {
     /// `registered` if the key has a schedule but no run.
     #[cfg_attr(test, schemars(with = "String"))]
     pub state: RecordState,
-    /// Whether the next run should already have started.
+    /// Whether a run should already have started, and is not marked as completed.
     pub is_overdue: bool,
     /// The time of the request, according to the requesting client's clock.
     pub asked: String,
@@ -56,8 +57,8 @@ pub struct Once {
     pub recent_times: Vec<RecentTime>,
     /// Set if the state comes from a backup and the job may have run again before the restore.
     pub doubt: Option<RestoreGap>,
-    /// Why the job needs attention: any of `unknown`, `interrupted`, `overdue`, `hung` and
-    /// `unrepaired`.
+    /// Why the job needs attention: any of `future`, `unknown`, `interrupted`, `overdue`, `hung`
+    /// and `unrepaired`.
     #[cfg_attr(test, schemars(with = "Vec<String>"))]
     pub problems: Vec<JobProblemKind>,
     /// The state and the problems in a few words. The text may change.
@@ -97,7 +98,7 @@ pub struct PastRun {
     /// One of `running`, `done` and `interrupted`.
     #[cfg_attr(test, schemars(with = "String"))]
     pub state: RecordState,
-    /// One of `running`, `completed`, `failed` and `interrupted`.
+    /// One of `running`, `completed`, `marked`, `failed` and `interrupted`.
     #[cfg_attr(test, schemars(with = "String"))]
     pub outcome: RunState,
     /// The outcome and the kind of the run in a few words. The text may change.
@@ -122,6 +123,20 @@ pub struct PastRun {
     pub is_catch_up: bool,
     /// Whether the run was marked as completed, so that `done` is not the end of its work.
     pub is_marked: bool,
+}
+
+/// One scheduled time of a job, or one run of a job with an interval.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct RecentTime {
+    /// The scheduled time, or the start of the run if the job has an interval.
+    pub at: Time,
+    /// One of `completed`, `marked`, `superseded`, `running`, `failed`, `interrupted`, `due`,
+    /// `missed` and `unknown`. Only `completed` means that a run has done the work.
+    #[cfg_attr(test, schemars(with = "String"))]
+    pub state: RunState,
+    /// How long its run took, or has been running. Null if that is unknown.
+    pub took_ms: Option<u64>,
 }
 
 /// A command's recorded output. Invalid UTF-8 is replaced with U+FFFD.
@@ -173,9 +188,19 @@ impl From<&views::Output> for RecordedOutput {
 
 impl From<&JobHealth> for Once {
     fn from(health: &JobHealth) -> Self {
-        let runs = health.job.history.iter().map(|run| PastRun::new(&health.job, run)).collect();
-        let shown = health.times.len().saturating_sub(TIMES_SHOWN);
-        Self { runs, recent_times: health.times[shown..].to_vec(), ..Self::listed(health) }
+        let job = &health.job;
+        let time = |Entry { at, state, attempt }| RecentTime {
+            at: Time(at.0),
+            state: state.into(),
+            took_ms: attempt.and_then(|index| took_ms(job, &job.history[index])),
+        };
+        let recent = health.timeline(|timeline| timeline.recent(TIMES_SHOWN));
+
+        Self {
+            runs: job.history.iter().map(|run| PastRun::new(job, run)).collect(),
+            recent_times: recent.into_iter().map(time).collect(),
+            ..Self::listed(health)
+        }
     }
 }
 
@@ -232,8 +257,8 @@ impl PastRun {
     #[must_use]
     pub fn new(job: &views::Once, run: &views::PastRun) -> Self {
         let state = match (run.is_marked, run.failed) {
-            (true, Some(code @ 0..)) => format!("completed, marked after exit code {code}"),
-            (true, _) => "completed, marked".to_owned(),
+            (true, Some(code @ 0..)) => format!("marked as completed after exit code {code}"),
+            (true, _) => "marked as completed".to_owned(),
             (false, _) => run_state(run.state, run.failed),
         };
         let notes = [(run.is_forced, ", forced run"), (run.is_catch_up, ", catch-up run")];
@@ -241,7 +266,7 @@ impl PastRun {
         Self {
             token: run.token,
             state: run.state.into(),
-            outcome: RunState::of(run.state, run.failed),
+            outcome: TimeState::of(timeline::outcome(run)).into(),
             summary: state + &notes,
             took_ms: took_ms(job, run),
             scheduled_at: run.scheduled_stamp_ms.map(rfc3339),
@@ -258,7 +283,7 @@ impl PastRun {
 }
 
 /// Returns how long a run of `job` took, or has been running.
-pub(super) fn took_ms(job: &views::Once, run: &views::PastRun) -> Option<u64> {
+fn took_ms(job: &views::Once, run: &views::PastRun) -> Option<u64> {
     if run.state == OnceState::Running {
         return job.running_for.map(ms);
     }
@@ -273,6 +298,22 @@ impl From<OnceState> for RecordState {
             OnceState::Done => Self::Done,
             OnceState::Registered => Self::Registered,
             _ => Self::Interrupted,
+        }
+    }
+}
+
+impl From<TimeState> for RunState {
+    fn from(state: TimeState) -> Self {
+        match state {
+            TimeState::Completed => Self::Completed,
+            TimeState::Marked => Self::Marked,
+            TimeState::Superseded => Self::Superseded,
+            TimeState::Running => Self::Running,
+            TimeState::Failed => Self::Failed,
+            TimeState::Interrupted => Self::Interrupted,
+            TimeState::Due => Self::Due,
+            TimeState::Missed => Self::Missed,
+            TimeState::Unknown => Self::Unknown,
         }
     }
 }

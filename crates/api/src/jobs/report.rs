@@ -1,12 +1,11 @@
 //! Describes the problems of a job, with the commands that repair them.
 
-use lockkeeper_types::views::{OnceState, TimeRange};
+use lockkeeper_types::once::timeline::{Stamp, TimeState, Unrepaired};
+use lockkeeper_types::views::{self, OnceState};
 
-use super::{
-    JobHealth, JobProblem, RecentTime, RunId, Unrepaired, last_attempt, next_due_ms, usual_ms,
-};
+use super::{JobHealth, JobProblem, RunId, last_attempt, latest_run, next_due_ms, usual_ms};
 use crate::text::{Printable, duration, emphasized, rfc3339, run_state, span, span_ms, with_name};
-use crate::{Cause, PastRun, Problem, RunState};
+use crate::{Cause, PastRun, Problem, RecordState, RunState};
 
 /// The number of unrepaired times that are described.
 const TIMES_SHOWN: usize = 5;
@@ -17,6 +16,16 @@ const REPAIR: &str = "Check the job's effects. Then retry the run, with the job'
 const REPAIR_EARLIER: &str = "Check the job's effects. Then retry each run, with the job's command \
     as CMD, or mark it as completed. --until marks all of them. If a later success makes up for \
     earlier times, or the job skips times on purpose, call it with --self-repairing.";
+
+const REPAIR_SELF: &str = "The job is self-repairing, so this problem ends when its next run \
+    completes. To end it now, mark the times as completed with --until.";
+
+const REPAIR_RUNNING: &str = "This problem ends when the running attempt completes. If that \
+    attempt fails too, find the cause in its output.";
+
+const FUTURE: &str = "Correct the clock of the host that made that run. Then forget the key, which \
+    also deletes its history and its unrepaired times. The next call runs the job, even if it has \
+    already run in the present period.";
 
 const OVERDUE: &str = "Check the scheduler and its error output on the job's hosts. Then retry the \
                        run, with the job's command as CMD. If the job is retired, use `once \
@@ -46,20 +55,27 @@ impl JobHealth {
         let (state, failed) = (self.job.state, self.job.failed);
         let latest = self.job.history.last().map(|run| PastRun::new(&self.job, run));
         let is_extra = self.has_later_extra_run();
-        let mut regular = match &latest {
-            Some(run) if run.is_marked && !is_extra => run.summary.clone(),
+        let last_regular = self.job.history.iter().rfind(|run| !run.is_forced && !run.is_catch_up);
+        let mut regular = match last_regular {
+            Some(run) if run.is_marked => PastRun::new(&self.job, run).summary,
             _ => emphasized(run_state(state, failed), RunState::of(state, failed)),
         };
         if self.restore.is_some() {
             regular = format!("UNKNOWN, {regular} in the backup");
         }
         // The record's own state describes only regular runs.
-        let extra = latest.filter(|run| is_extra && run.outcome != RunState::Completed);
+        let extra = latest.filter(|run| is_extra && run.state != RecordState::Done);
         let (text, before) = match extra {
             Some(run) => (run.summary, format!("; last regular run: {regular}")),
             None => (regular, String::new()),
         };
         let text = self.problems.iter().fold(text, |text, problem| match problem {
+            JobProblem::Future(_) => format!("{text}, in the FUTURE"),
+            JobProblem::Interrupted(_) if state == OnceState::Running => {
+                let failed = self.failed_attempt().and_then(|run| run.failed);
+                let outcome = RunState::of(OnceState::Interrupted, failed);
+                format!("{text}, previous attempt {}", outcome.name().to_uppercase())
+            }
             JobProblem::Unknown(_) | JobProblem::Interrupted(_) => text,
             JobProblem::Overdue(_) if state == OnceState::Done && before.is_empty() => {
                 "OVERDUE".to_owned()
@@ -69,6 +85,19 @@ impl JobHealth {
             JobProblem::Unrepaired(_) => format!("{text}, UNREPAIRED times"),
         });
         text + &before
+    }
+
+    /// Returns the attempt behind [`JobProblem::Interrupted`], if the history has it.
+    fn failed_attempt(&self) -> Option<&views::PastRun> {
+        self.job.history.iter().find(|run| Some(run.token) == self.failed_token)
+    }
+
+    /// Returns whether the running attempt repairs `run` if it completes.
+    fn is_being_repaired(&self, run: RunId) -> bool {
+        let job = &self.job;
+        let is_self_repairing = job.schedule.as_ref().is_none_or(|it| it.is_self_repairing);
+        let is_same_run = matches!(run, RunId::Token(_)) || run == latest_run(job);
+        job.state == OnceState::Running && (is_self_repairing || is_same_run)
     }
 
     /// Returns whether the latest run is a forced or catch-up run.
@@ -86,7 +115,7 @@ impl JobHealth {
             JobProblem::Unknown(_) if self.job.is_overdue => Cause::Overdue,
             // After a restore, calls treat the next run as interrupted.
             JobProblem::Unknown(_) | JobProblem::Interrupted(_) => Cause::Interrupted,
-            JobProblem::Overdue(_) => Cause::Overdue,
+            JobProblem::Overdue(_) | JobProblem::Future(_) => Cause::Overdue,
             JobProblem::Hung(_) => Cause::LongRun,
             JobProblem::Unrepaired(_) => Cause::Unrepaired,
         }
@@ -97,12 +126,27 @@ impl JobHealth {
     pub fn describe(&self, problem: &JobProblem) -> Problem {
         let (job, started) = (&self.job, self.last_start());
         let (due, is_running) = (time(next_due_ms(job)), job.state == OnceState::Running);
+        let mut runs = Vec::new();
         let (title, mut why, advice) = match problem {
+            JobProblem::Future(at_ms) => (
+                "the job cannot run, because its last run is in the future",
+                vec![format!(
+                    "A run is recorded for {}, but the time is {}. Calls are rejected until then.",
+                    time(*at_ms),
+                    time(self.now_ms)
+                )],
+                FUTURE,
+            ),
+            JobProblem::Interrupted(run) if is_running => {
+                let (title, why) = self.previous_failure();
+                let advice = if self.is_being_repaired(*run) { REPAIR_RUNNING } else { REPAIR };
+                (title, vec![why, format!("{started}, and is still running.")], advice)
+            }
             JobProblem::Unknown(_) => {
                 ("the job's state is unknown after a restore", vec![self.lost_runs(&due)], REPAIR)
             }
             JobProblem::Interrupted(_) => (
-                if job.failed >= Some(0) { "the job failed" } else { "the job was interrupted" },
+                failure_title(job.failed),
                 vec![format!("{started}, and {}.", ending(job.failed))],
                 REPAIR,
             ),
@@ -119,8 +163,18 @@ impl JobHealth {
             JobProblem::Hung(token) => {
                 ("the job is running far longer than expected", vec![self.long_run(*token)], STUCK)
             }
-            JobProblem::Unrepaired(times) => {
-                ("earlier runs were never completed", self.unrepaired(times), REPAIR_EARLIER)
+            JobProblem::Unrepaired(last_ms) => {
+                let unrepaired =
+                    self.timeline(|it| it.unrepaired(Stamp(self.since_ms), TIMES_SHOWN + 1));
+                runs.extend(unrepaired.times.iter().map(|(at, _)| RunId::At(at.0)));
+                let is_self_repairing =
+                    job.schedule.as_ref().is_some_and(|it| it.is_self_repairing);
+                let advice = if is_self_repairing { REPAIR_SELF } else { REPAIR_EARLIER };
+                (
+                    "earlier runs were never completed",
+                    self.unrepaired(&unrepaired, *last_ms),
+                    advice,
+                )
             }
         };
         if let JobProblem::Overdue(Some(RunId::At(at))) | JobProblem::Unknown(RunId::At(at)) =
@@ -137,16 +191,25 @@ impl JobHealth {
             why,
             advice: advice.to_owned(),
             command: self.command(&["once", "show"], &[]),
-            repairs: self.repairs(problem),
+            repairs: self.repairs(problem, runs),
             ..Problem::default()
         }
     }
 
-    fn repairs(&self, problem: &JobProblem) -> Vec<Vec<String>> {
+    /// Returns the commands that repair a problem. `runs` has its unrepaired times.
+    fn repairs(&self, problem: &JobProblem, mut runs: Vec<RunId>) -> Vec<Vec<String>> {
         let job = &self.job;
-        if let JobProblem::Hung(token) = problem {
-            return vec![self.command(&["unlock"], &RunId::Token(*token).option())];
+        match *problem {
+            JobProblem::Future(_) => return vec![self.command(&["once", "forget"], &[])],
+            JobProblem::Hung(token) => {
+                return vec![self.command(&["unlock"], &RunId::Token(token).option())];
+            }
+            JobProblem::Interrupted(run) if self.is_being_repaired(run) => return Vec::new(),
+            JobProblem::Unknown(run) | JobProblem::Interrupted(run) => runs.push(run),
+            JobProblem::Overdue(run) => runs.extend(run),
+            JobProblem::Unrepaired(_) => {}
         }
+
         let mut commands = Vec::new();
         if let (JobProblem::Overdue(None), Some(every)) = (problem, job.every)
             && job.state != OnceState::Running
@@ -156,7 +219,7 @@ impl JobHealth {
             let options = ["--every", &duration(every), "--force", "--", "CMD"].map(str::to_owned);
             commands.push(self.command(&["once"], &options));
         }
-        for option in problem.runs().into_iter().take(TIMES_SHOWN).map(RunId::option) {
+        for option in runs.into_iter().take(TIMES_SHOWN).map(RunId::option) {
             // Only the libraries can run a key that looks like an option.
             if !job.name.starts_with('-') {
                 let program = ["--", "CMD"].map(str::to_owned);
@@ -165,7 +228,7 @@ impl JobHealth {
             }
             commands.push(self.command(&["once", "mark-completed"], &option));
         }
-        if let JobProblem::Unrepaired(Unrepaired { last_ms, .. }) = problem {
+        if let JobProblem::Unrepaired(last_ms) = problem {
             let until = ["--until".to_owned(), time(last_ms.next_multiple_of(1_000))];
             commands.push(self.command(&["once", "mark-completed"], &until));
         }
@@ -185,6 +248,16 @@ impl JobHealth {
             _ if self.has_later_extra_run() => format!("The last regular run started {origin}"),
             _ => format!("The last run started {origin}"),
         }
+    }
+
+    /// Returns the title and the reason for a failure that a running attempt has followed.
+    fn previous_failure(&self) -> (&'static str, String) {
+        let Some(run) = self.failed_attempt() else {
+            return (failure_title(None), "The previous attempt did not complete.".to_owned());
+        };
+        let origin = origin(&run.host, run.begun_stamp_ms);
+        let why = format!("The previous attempt started {origin}, and {}.", ending(run.failed));
+        (failure_title(run.failed), why)
     }
 
     fn lost_runs(&self, due: &str) -> String {
@@ -213,38 +286,46 @@ impl JobHealth {
         format!("A run started {origin}, and has been running for {running}. {usual}")
     }
 
-    fn unrepaired(&self, unrepaired: &Unrepaired) -> Vec<String> {
-        let Unrepaired { times, ranges, summary, last_ms, .. } = unrepaired;
-        let describe = |it: &RecentTime| match (time(it.at.0), last_attempt(&self.job, it.at.0)) {
-            (at, Some(run)) => {
-                format!(
-                    "The run for {at} started on {}, and {}.",
-                    host(&run.host),
-                    ending(run.failed)
-                )
-            }
-            (at, None) if it.state == RunState::Missed => format!("The run for {at} was missed."),
-            (at, None) => format!("The run for {at} failed, or its outcome is unknown."),
+    fn unrepaired(&self, unrepaired: &Unrepaired, last_ms: u64) -> Vec<String> {
+        let Unrepaired { times, ranges, summary } = unrepaired;
+        let describe = |&(Stamp(at_ms), state): &(Stamp, TimeState)| {
+            let what = match (last_attempt(&self.job, at_ms), state) {
+                (Some(run), TimeState::Running) => {
+                    format!("is being retried on {}", host(&run.host))
+                }
+                (Some(run), _) => {
+                    format!("started on {}, and {}", host(&run.host), ending(run.failed))
+                }
+                (None, TimeState::Missed) => "was missed".to_owned(),
+                (None, _) => "failed, or its outcome is unknown".to_owned(),
+            };
+            format!("The run for {} {what}.", time(at_ms))
         };
-        let period = |it: &TimeRange| match it.first_stamp_ms == it.last_stamp_ms {
-            true => format!("for {}", time(it.last_stamp_ms)),
-            false => format!("from {} to {}", time(it.first_stamp_ms), time(it.last_stamp_ms)),
+        let period = |first: Stamp, last: Stamp| match first == last {
+            true => format!("for {}", time(last.0)),
+            false => format!("from {} to {}", time(first.0), time(last.0)),
         };
-        let summary = summary.iter().map(|(all, count)| {
-            format!("{count} older failures or outages {} were not repaired.", period(all))
+        let summary = summary.iter().map(|it| {
+            let period = period(it.first, it.last);
+            format!("{} older failures or outages {period} were not repaired.", it.count)
         });
         let ranges = ranges.iter().map(|it| {
             let what =
                 if it.was_started { "are not known to have completed" } else { "were missed" };
-            format!("Runs {} {what}, and cannot be retried here.", period(it))
+            format!("Runs {} {what}, and cannot be retried here.", period(it.first, it.last))
         });
+
         let all = summary.chain(ranges).chain(times.iter().map(describe));
         let mut lines: Vec<_> = all.take(TIMES_SHOWN + 1).collect();
         if let Some(more) = lines.get_mut(TIMES_SHOWN) {
-            *more = format!("There are more, up to {}.", time(*last_ms));
+            *more = format!("There are more, up to {}.", time(last_ms));
         }
         lines
     }
+}
+
+fn failure_title(exit_code: Option<i32>) -> &'static str {
+    if exit_code >= Some(0) { "the job failed" } else { "the job was interrupted" }
 }
 
 fn ending(exit_code: Option<i32>) -> String {

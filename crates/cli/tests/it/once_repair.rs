@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::home::{Finished, Home, wait_for};
+use crate::home::{Finished, Home, LOCKKEEPER, wait_for};
 use crate::once_scheduled::Site;
 
 const LOG: [&str; 3] = ["sh", "-c", "echo $LOCKKEEPER_SCHEDULED_AT repair >> log"];
@@ -55,7 +55,8 @@ fn repair_night(incident: &str, later: &str, subcommand: &str) {
     let is_retry = subcommand == "retry";
     paste(&site, now, &line).assert(0, &[]);
     paste(&site, now, &line).assert(if is_retry { 65 } else { 0 }, &[]);
-    assert_eq!(site.times(now), format!("completed completed{rest}"), "{case}");
+    let repaired = if is_retry { "completed" } else { "marked" };
+    assert_eq!(site.times(now), format!("completed {repaired}{rest}"), "{case}");
     let runs = site.runs();
     let repairs = Vec::from_iter(runs.split(", ").filter(|run| run.ends_with("repair")));
     assert_eq!(repairs, ["08T02:00 repair"][..usize::from(is_retry)], "{case}");
@@ -122,6 +123,8 @@ fn acknowledged_times_do_not_run_even_if_the_outage_continues() {
         site.call("05 03:00", &[], first);
         paste(&site, now, "once mark-completed job --until 2036-01-08T03:00").assert(0, &[]);
         assert_eq!(site.check(now), Value::Null, "{first} {now}");
+        let night = if first == "true" { "completed" } else { "marked" };
+        assert!(site.times(now).starts_with(&format!("{night} marked marked marked")));
         site.succeed(&["09 03:31"]);
         for day in 5..9 {
             let retry = format!("once retry job --at 2036-01-0{day}T03:00 -- CMD");
@@ -140,6 +143,8 @@ fn later_success_repairs_earlier_times_only_if_that_is_declared() {
         site.call("05 03:00", options, "false").assert(1, &[]);
         site.call("07 03:00", options, "").assert(0, &[]);
         assert_eq!(site.check("07 09:00"), problem);
+        let absent = if problem.is_null() { "superseded" } else { "missed" };
+        assert_eq!(site.times("07 09:00"), format!("failed {absent} completed"));
     }
 }
 
@@ -225,7 +230,49 @@ fn time_that_is_not_late_yet_is_never_suggested() {
     let site = Site::new("0 3 * * *");
     site.succeed(&["07 03:00"]);
     paste(&site, "09 03:30", &suggestion(&site, "09 03:30", "retry")).assert(0, &[]);
-    assert_eq!((site.check("09 03:30"), site.check("09 05:00")), (Value::Null, "overdue".into()));
+    for (time, is_overdue) in [("09 03:30", false), ("09 05:00", true)] {
+        assert_eq!(site.check(time), if is_overdue { "overdue".into() } else { Value::Null });
+        let shown: Value = paste(&site, time, "once show job -o json").stdout.parse().unwrap();
+        assert_eq!(shown["is_overdue"], is_overdue);
+        assert_eq!(paste(&site, time, "explain job").stdout.contains("overdue"), is_overdue);
+    }
+}
+
+#[test]
+fn failed_job_fails_the_check_while_its_next_attempt_is_running() {
+    let script = format!("{LOCKKEEPER} once check --all; {LOCKKEEPER} explain; true");
+    let schedule = ["--schedule=0 3 * * *", "--tz=Europe/Berlin"];
+    for (options, is_repaired) in [
+        (&schedule[..], false),
+        (&[schedule[0], schedule[1], "--self-repairing"], true),
+        (&["--every=1d"], true),
+        (&["--keep=9d", "--again"], true),
+    ] {
+        let site = Site::new("");
+        let call = |time, script| {
+            site.run(time, &[&["once", "job"], options, &["--", "sh", "-c", script]].concat())
+        };
+        call("07 03:00", "exit 3").assert(3, &[]);
+
+        let report = call("08 03:00", &script).stdout;
+        assert!(report.contains("running, previous attempt FAILED"), "{options:?}: {report}");
+        assert_eq!(report.matches("failed with exit code 3").count(), 2, "{options:?}: {report}");
+        assert_eq!(report.contains("once retry"), !is_repaired, "{options:?}: {report}");
+        assert_eq!(site.check("08 03:01").is_null(), is_repaired, "{options:?}");
+    }
+}
+
+#[test]
+fn job_whose_last_run_is_in_the_future_fails_the_check_until_it_is_forgotten() {
+    let site = Site::new("0 3 * * *");
+    site.succeed(&["20 03:00"]);
+    let now = "07 03:00";
+    wait_for("the correct time", || (site.check(now) == "future").then_some(()));
+    site.call(now, &[], "").assert(69, &["[LK-CLOCKS-DIFFER]"]);
+
+    paste(&site, now, &(suggestion(&site, now, "forget") + " --yes")).assert(0, &[]);
+    site.succeed(&[now]);
+    assert_eq!((site.check(now), &*site.runs()), (Value::Null, "20T02:00, 07T02:00"));
 }
 
 #[test]

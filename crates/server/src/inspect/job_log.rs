@@ -4,7 +4,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockkeeper_api::jobs::{JobHealth, JobProblem, last_attempt, next_due_ms};
+use lockkeeper_api::jobs::{JobHealth, JobProblem, next_due_ms};
+use lockkeeper_types::views::OnceState;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -25,6 +26,8 @@ enum Incident {
     Gap(u64),
     /// The attempt with this fencing token is hung.
     Hang(u64),
+    /// A run is recorded for this future time.
+    Future(u64),
 }
 
 /// The incidents that have been logged and still exist, with their keys.
@@ -77,21 +80,23 @@ fn log_new(locks: Locks<'_>, long_runs_expected: &[String], logged: &Logged) -> 
     found
 }
 
-fn incidents(
-    JobHealth { job, .. }: &JobHealth,
-    problem: &JobProblem,
-) -> impl Iterator<Item = Incident> {
+fn incidents(health: &JobHealth, problem: &JobProblem) -> impl Iterator<Item = Incident> {
+    let job = &health.job;
+    let has_failures = job.history.iter().any(|run| run.state == OnceState::Interrupted);
     let all = match problem {
+        JobProblem::Future(at_ms) => vec![Incident::Future(*at_ms)],
         JobProblem::Unknown(_) | JobProblem::Interrupted(_) => {
-            vec![Incident::Attempt(job.attempts.last().copied().unwrap_or(0))]
+            let token = health.failed_token.or_else(|| job.attempts.last().copied());
+            vec![Incident::Attempt(token.unwrap_or(0))]
         }
         JobProblem::Overdue(_) => vec![Incident::Gap(next_due_ms(job))],
         JobProblem::Hung(token) => vec![Incident::Hang(*token)],
-        // A missed time was logged when the job became overdue.
-        JobProblem::Unrepaired(unrepaired) => {
-            let attempts = unrepaired.times.iter().filter_map(|time| last_attempt(job, time.at.0));
-            attempts.map(|run| Incident::Attempt(run.token)).collect()
+        JobProblem::Unrepaired(_) if has_failures => {
+            let tokens = health.timeline(|timeline| timeline.unrepaired_attempts());
+            tokens.into_iter().map(|token| Incident::Attempt(token.0)).collect()
         }
+        // A missed time was logged when the job became overdue.
+        JobProblem::Unrepaired(_) => Vec::new(),
     };
     all.into_iter()
 }

@@ -43,10 +43,11 @@ impl JobFinding {
     }
 }
 
-/// Finds the problems of a key from a scan. Only a recurring job needs its history for that.
+/// Finds the problems of a key from a scan. Only a recurring or running job needs its history.
 pub(super) fn health(locks: Locks<'_>, view: OnceView, long_runs_expected: &[String]) -> JobHealth {
     let job = jobs::once(view, locks.now);
-    let job = if job.every_ms > 0 { jobs::with_history(locks.state, job) } else { job };
+    let has_history = job.every_ms > 0 || job.state() == wire::once::State::Running;
+    let job = if has_history { jobs::with_history(locks.state, job) } else { job };
     health_of(locks, job, long_runs_expected)
 }
 
@@ -69,7 +70,7 @@ pub(super) fn summary(health: &JobHealth) -> String {
         }
         OnceState::Registered => "the job is registered, and has had no regular run".to_owned(),
         _ => {
-            let latest = api::Once::from(health).runs.pop().map(|run| run.summary);
+            let latest = job.history.last().map(|run| api::PastRun::new(job, run).summary);
             let begun = time(job.history.last().map_or(job.begun_stamp_ms, |it| it.begun_stamp_ms));
             format!("the job's last run, started at {begun}: {}", latest.unwrap_or_default())
         }
@@ -115,7 +116,7 @@ impl Scope {
             let jobs = state.monitored_onces(None).filter(|job| (job.every_ms > 0) == is_recurring);
             let jobs = jobs.filter(|job| this.may_see(&job.name));
             let jobs = jobs.map(|job| health(locks, job, expected));
-            let jobs = jobs.filter(|it| !is_search || needle.is_in_job(&it.into()));
+            let jobs = jobs.filter(|it| !is_search || needle.is_in_job(it));
             let mut all: Vec<_> = jobs.map(|it| (it.problems.is_empty(), it.job.name)).collect();
             all.sort_by_key(|(is_healthy, _)| *is_healthy);
             let mut names: Vec<_> = window.of(&all).map(|(_, name)| name.clone()).collect();

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
+use lockkeeper_api::jobs::JobHealth;
 use lockkeeper_api::text::Printable;
 use lockkeeper_api::{self as api, HistoryEntry};
 use lockkeeper_core::{SessionId, StateMachine};
@@ -70,11 +71,11 @@ impl Needle {
             || entry.token.is_some_and(|token| self.is_token(token))
     }
 
-    pub(super) fn is_in_job(&self, job: &api::Once) -> bool {
+    pub(super) fn is_in_job(&self, health: &JobHealth) -> bool {
+        let (job, summary) = (&health.job, health.state().to_lowercase());
         let schedule = job.schedule.iter().flat_map(|it| [&it.expression, &it.zone]);
-        let hosts = job.runs.iter().map(|run| &run.host);
-        let mut texts =
-            [&job.key, &job.summary, &job.host].into_iter().chain(schedule).chain(hosts);
+        let hosts = job.history.iter().map(|run| &run.host);
+        let mut texts = [&job.name, &summary, &job.host].into_iter().chain(schedule).chain(hosts);
         texts.any(|text| self.is_in(text))
     }
 }

@@ -74,7 +74,9 @@ pub(super) fn time_text(text: &str) -> Safe<String> {
 /// Returns a symbol for the state of a scheduled time, so that colour is not the only sign.
 pub(super) const fn symbol(state: &RunState) -> &'static str {
     match state {
-        RunState::Completed | RunState::Repaired => "✓",
+        RunState::Completed => "✓",
+        RunState::Marked => "M",
+        RunState::Superseded => "»",
         RunState::Failed => "✕",
         RunState::Interrupted => "!",
         RunState::Missed => "–",

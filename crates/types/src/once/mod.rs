@@ -3,6 +3,8 @@
 pub mod conversions;
 mod input;
 mod output;
+#[cfg(feature = "schedule")]
+pub mod timeline;
 
 use std::time::Duration;
 

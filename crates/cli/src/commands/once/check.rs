@@ -1,5 +1,7 @@
 //! `once check`, which tells a monitoring script whether jobs need attention.
 
+use std::collections::BTreeMap;
+
 use lockkeeper::Client;
 use lockkeeper::views::FillingSpace;
 use lockkeeper_api::Problem;
@@ -21,8 +23,43 @@ use crate::output::{self, Rows};
 /// The number of problems that are described, and of failed keys that are named.
 const SHOWN_MAX: usize = 50;
 
-/// A key, and its job unless it has no readable record.
-type Checked = (String, Result<JobHealth, NoJob>);
+/// The result for one key. It omits the record, because all jobs of a cluster may have a problem.
+struct Checked {
+    name: String,
+    state: String,
+    /// The name of the first problem.
+    failure: Option<&'static str>,
+    no_job: Option<NoJob>,
+    problem_count: usize,
+    /// The problems if they can be shown, each with whether it is current.
+    details: Vec<(bool, Problem)>,
+}
+
+impl Checked {
+    fn of_job(health: &JobHealth, is_described: bool, can_revoke: bool) -> Self {
+        let described = health.problems.iter().filter(|_| is_described);
+        let details = described.map(|it| (it.is_current(), describe(health, it, can_revoke)));
+        Self {
+            name: health.job.name.clone(),
+            state: health.state(),
+            failure: health.problems.first().map(|problem| problem.kind().name()),
+            no_job: None,
+            problem_count: health.problems.len(),
+            details: details.collect(),
+        }
+    }
+
+    fn without_job(name: String, why: NoJob) -> Self {
+        Self {
+            name,
+            state: why.name().to_uppercase(),
+            failure: Some(why.name()),
+            no_job: Some(why),
+            problem_count: 0,
+            details: Vec::new(),
+        }
+    }
+}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NoJob {
@@ -42,39 +79,32 @@ impl NoJob {
 pub(super) async fn run(global: &Global, flags: &Check) -> Result<(), Failure> {
     let client = Target::of(global)?.connect_for_query(global).await?;
     let restore = restore_period(global, &client, "").await?;
+    let described_max = if global.output == Output::Json { usize::MAX } else { SHOWN_MAX };
     let (jobs, filling) = match flags.all {
-        true => with_problems(&client, flags, restore).await?,
+        true => with_problems(&client, flags, restore, described_max).await?,
         false => (named(&client, flags, restore).await?, Vec::new()),
     };
-    let failure = |(_, health): &Checked| match health {
-        Ok(health) => health.problems.first().map(|it| it.kind().name()),
-        Err(no_job) => Some(no_job.name()),
-    };
-    let can_revoke = client.promises().engine == "lockkeeper";
     match global.output {
         Output::Json => {
             let entry = |job: &Checked| {
-                let all = job
-                    .1
-                    .iter()
-                    .flat_map(|it| it.problems.iter().map(|one| describe(it, one, can_revoke)));
-                json!({ "key": job.0, "problem": failure(job), "details": all.collect::<Vec<_>>() })
+                let details: Vec<_> = job.details.iter().map(|(_, problem)| problem).collect();
+                json!({ "key": job.name, "problem": job.failure, "details": details })
             };
             output::document(&json!({ "jobs": jobs.iter().map(entry).collect::<Vec<_>>() }))?;
         }
         Output::Table if global.quiet => {}
-        Output::Table => print(&jobs, can_revoke)?,
+        Output::Table => print(&jobs)?,
     }
     let shortages = filling.iter().map(shortage);
-    let failed: Vec<_> = jobs.iter().filter(|job| failure(job).is_some()).collect();
+    let failed: Vec<_> = jobs.iter().filter(|job| job.failure.is_some()).collect();
     if !failed.is_empty() {
-        let names = failed.iter().take(SHOWN_MAX).map(|(name, _)| Printable(name).to_string());
+        let names = failed.iter().take(SHOWN_MAX).map(|job| Printable(&job.name).to_string());
         let more = (failed.len() > SHOWN_MAX).then(|| "…".to_owned());
         let names = names.chain(more).collect::<Vec<_>>().join(", ");
         let what = format!("the check failed for {}: {names}", count(failed.len() as u64, "job"));
-        let without = |why| failed.iter().filter(move |job| job.1.as_ref().err() == Some(&why));
+        let without = |why| failed.iter().filter(move |job| job.no_job == Some(why));
         let advice = reserved_key_advice().filter(|_| without(NoJob::Missing).next().is_some());
-        let damages = without(NoJob::Damaged).take(SHOWN_MAX).map(|job| listing::damage(&job.0));
+        let damages = without(NoJob::Damaged).take(SHOWN_MAX).map(|job| listing::damage(&job.name));
         let advice: Vec<_> = advice.into_iter().chain(damages).chain(shortages).collect();
         return Err(Failure::new(Reason::CheckFailed, what).advise(advice.join(" ")));
     }
@@ -116,6 +146,7 @@ async fn with_problems(
     client: &Client,
     flags: &Check,
     restore: Option<RestorePeriod>,
+    described_max: usize,
 ) -> Result<(Vec<Checked>, Vec<FillingSpace>), Failure> {
     let prefix = match (&flags.prefix, &flags.names[..]) {
         (None, []) => "",
@@ -124,17 +155,22 @@ async fn with_problems(
     };
     let filter =
         Filter { prefix, with_problems: true, since_ms: since_ms(flags), ..Filter::default() };
-    let Listed { mut jobs, damaged, filling, .. } =
-        listing::list(client, &filter, KEYS_MAX).await?;
-    if jobs.is_empty() && damaged.is_empty() && filling.is_empty() && restore.is_none() {
+
+    // Any group may be the first that has jobs, so the first jobs of each are described.
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    let can_revoke = can_revoke(client);
+    let add = |health: JobHealth| {
+        let is_current = health.problems.iter().any(JobProblem::is_current);
+        let group = groups.entry((!is_current, !health.job.is_recurring())).or_default();
+        group.push(Checked::of_job(&health, group.len() < described_max, can_revoke));
+    };
+    let Listed { damaged, filling, .. } = listing::visit(client, &filter, KEYS_MAX, add).await?;
+    if groups.is_empty() && damaged.is_empty() && filling.is_empty() && restore.is_none() {
         require_keys(client, prefix).await?;
     }
-    jobs.sort_by_key(|JobHealth { job, problems, .. }| {
-        (!problems.iter().any(JobProblem::is_current), !job.is_recurring())
-    });
-    let checked = jobs.into_iter().map(|health| (health.job.name.clone(), Ok(health)));
-    let damaged = damaged.into_iter().map(|name| (name, Err(NoJob::Damaged)));
-    Ok((damaged.chain(checked).collect(), filling))
+
+    let damaged = damaged.into_iter().map(|name| Checked::without_job(name, NoJob::Damaged));
+    Ok((damaged.chain(groups.into_values().flatten()).collect(), filling))
 }
 
 /// Fails if the client sees no key under `prefix`, so that a typo or a wrong cluster cannot pass.
@@ -176,10 +212,16 @@ async fn named(
             Err(error) if listing::is_damaged(&error) => Err(NoJob::Damaged),
             job => job?.ok_or(NoJob::Missing),
         };
-        let health = job.map(|job| listing::health(job, restore).since(since_ms(flags)));
-        jobs.push((name.clone(), health));
+        jobs.push(match job.map(|job| listing::health(job, restore).since(since_ms(flags))) {
+            Ok(health) => Checked::of_job(&health, true, can_revoke(client)),
+            Err(why) => Checked::without_job(name.clone(), why),
+        });
     }
     Ok(jobs)
+}
+
+fn can_revoke(client: &Client) -> bool {
+    client.promises().engine == "lockkeeper"
 }
 
 /// Describes a problem. A backend cannot revoke a lock, so a hung run must be stopped on its host.
@@ -193,25 +235,23 @@ fn describe(health: &JobHealth, problem: &JobProblem, can_revoke: bool) -> Probl
     Problem { advice, repairs: Vec::new(), ..described }
 }
 
-fn print(jobs: &[Checked], can_revoke: bool) -> Result<(), Failure> {
+fn print(jobs: &[Checked]) -> Result<(), Failure> {
     if jobs.is_empty() {
         return Ok(());
     }
     let mut rows = Rows::new(&[]);
-    for (name, health) in jobs {
-        let state = health.as_ref().map_or_else(|why| why.name().to_uppercase(), JobHealth::state);
-        let is_alert = !health.as_ref().is_ok_and(|health| health.problems.is_empty());
-        rows.add_alert_if(is_alert, vec![Printable(name).to_string(), state]);
+    for job in jobs {
+        let cells = vec![Printable(&job.name).to_string(), job.state.clone()];
+        rows.add_alert_if(job.failure.is_some(), cells);
     }
     rows.print("")?;
-    let jobs = jobs.iter().filter_map(|(_, health)| health.as_ref().ok());
-    let mut all: Vec<_> =
-        jobs.flat_map(|it| it.problems.iter().map(move |one| (it, one))).collect();
-    all.sort_by_key(|(_, problem)| !problem.is_current());
-    for (health, problem) in all.iter().take(SHOWN_MAX) {
-        explain::print(&describe(health, problem, can_revoke))?;
+
+    let mut details: Vec<_> = jobs.iter().flat_map(|job| &job.details).collect();
+    details.sort_by_key(|(is_current, _)| !is_current);
+    for (_, problem) in details.iter().take(SHOWN_MAX) {
+        explain::print(problem)?;
     }
-    match all.len().saturating_sub(SHOWN_MAX) {
+    match jobs.iter().map(|job| job.problem_count).sum::<usize>().saturating_sub(SHOWN_MAX) {
         0 => Ok(()),
         more => output::line(format!("\n… and {more} more")),
     }

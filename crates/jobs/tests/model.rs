@@ -1,0 +1,498 @@
+//! Drives a record with random calls and repairs, and compares its timeline with a model that
+//! remembers what became of every scheduled time.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use lockkeeper_jobs::timeline::{Job, Problem, RunId, TimeState, Timeline, Times};
+use lockkeeper_jobs::{
+    Again, Begin, Begun, Calendar, Call, End, Error, Holder, Output, Query, Record, RestoreGap,
+    Rules, RunKind, Schedule, ScheduleCheck, ScheduledTimes, Stamp, Store, Token,
+};
+
+const MINUTE: u64 = 60_000;
+const HOUR: u64 = 60 * MINUTE;
+const START: u64 = 1_000 * HOUR;
+const RULES: Rules = Rules::LATEST;
+const OUTPUT: Output<'_> = Output { result: b"", errors: b"" };
+
+/// A run of an hourly job is late after 10% of an hour.
+const TOLERANCE: u64 = 6 * MINUTE;
+
+/// The number of attempts that a record's history holds.
+const HISTORY_MAX: usize = 20;
+
+/// The ways in which an attempt ends, weighted by repetition.
+const OUTCOMES: [TimeState; 6] = [
+    TimeState::Completed,
+    TimeState::Completed,
+    TimeState::Marked,
+    TimeState::Failed,
+    TimeState::Failed,
+    TimeState::Interrupted,
+];
+
+struct Rng(u64);
+
+impl Rng {
+    fn below(&mut self, limit: usize) -> usize {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (self.0 >> 33) as usize % limit
+    }
+
+    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len())]
+    }
+}
+
+/// An hourly schedule, which counts the times that it returns.
+#[derive(Clone, Default)]
+struct Hourly {
+    offset: u64,
+    listed: Cell<usize>,
+}
+
+impl Hourly {
+    fn time_of(&self, now: u64) -> u64 {
+        (now - self.offset) / HOUR * HOUR + self.offset
+    }
+
+    fn calendar(&self, at: u64) -> Arc<Calendar> {
+        let [previous, at, next, after_next] = [0, 1, 2, 3].map(|it| Stamp(at + it * HOUR - HOUR));
+        Arc::new(Calendar {
+            expression: format!("{} * * * *", self.offset / MINUTE).into(),
+            zone: "UTC".into(),
+            times: ScheduledTimes { previous, at, next, after_next },
+        })
+    }
+
+    fn between(&self, from: Stamp, until: Stamp) -> impl DoubleEndedIterator<Item = Stamp> {
+        let hours = (from.0 - self.offset).div_ceil(HOUR)..=(until.0 - self.offset) / HOUR;
+        let times = hours.map(|hour| Stamp(hour * HOUR + self.offset));
+        times.inspect(|_| self.listed.set(self.listed.get() + 1))
+    }
+}
+
+impl Times for Hourly {
+    fn first(&self, from: Stamp, until: Stamp, count: usize) -> Vec<Stamp> {
+        self.between(from, until).take(count).collect()
+    }
+
+    fn last(&self, from: Stamp, until: Stamp, count: usize) -> Vec<Stamp> {
+        let mut times: Vec<_> = self.between(from, until).rev().take(count).collect();
+        times.reverse();
+        times
+    }
+}
+
+/// A store with one key.
+#[derive(Clone, Default)]
+struct Key {
+    record: Record,
+    schedule: Hourly,
+    now: u64,
+    /// The fencing token of the latest call.
+    token: u64,
+    is_held: bool,
+}
+
+impl Key {
+    fn new() -> Self {
+        Self { now: START, ..Self::default() }
+    }
+
+    /// Makes a call, and returns whether it has started an attempt.
+    fn begin(&mut self, kind: Option<&RunKind>, every_ms: u64) -> Result<bool, Error> {
+        self.token += 1;
+        let now = Stamp(self.now);
+        let schedule = Schedule { asked: now, now, every_ms };
+        let begin = Begin { input: b"", schedule, keep_ms: 0, again: Again::Repeat };
+        let holder = Holder { token: Token(self.token), host: "", pid: 0, at: now };
+        let store = Store { rules: RULES, leader_time: Some(now), gap: None };
+
+        let mut record = self.record.clone();
+        let decision = record.begin(&Call::new(begin, kind, RULES)?, &holder, &store)?;
+        if decision.must_store {
+            self.record = record;
+        }
+        self.is_held = matches!(decision.begun, Begun::Now { .. });
+        Ok(self.is_held)
+    }
+
+    fn begin_regular(&mut self, is_self_repairing: bool) -> Result<bool, Error> {
+        let calendar = self.schedule.calendar(self.schedule.time_of(self.now));
+        let kind = RunKind::scheduled(calendar, ScheduleCheck::Same, 0, is_self_repairing);
+        self.begin(Some(&kind), 0)
+    }
+
+    fn end(&mut self, outcome: TimeState) {
+        self.is_held = false;
+        let end = match outcome {
+            TimeState::Completed => End::Done(OUTPUT),
+            TimeState::Marked => End::Marked(OUTPUT),
+            TimeState::Failed => End::Failed { code: 3, output: OUTPUT },
+            _ => return,
+        };
+        self.record.end(&end, Token(self.token), Stamp(self.now), RULES).unwrap();
+    }
+
+    fn read<T>(&self, restore: Option<RestoreGap>, read: impl FnOnce(&Timeline<'_>) -> T) -> T {
+        let held = self.is_held.then_some(Token(self.token));
+        let is_running = held.is_some() && self.record.pending_token() == held;
+        let query = Query { rules: RULES, is_running, time_ms: 0, has_output: false };
+        let view = self.record.view("job", query).unwrap();
+
+        read(&Timeline::new(Job {
+            view: &view,
+            history: &self.record.clone().into_history(RULES, |token| Some(token) == held),
+            times: view.calendar.is_some().then_some(&self.schedule),
+            restore,
+            now: Stamp(self.now),
+            expects_long_runs: true,
+        }))
+    }
+
+    fn problems(&self) -> Vec<Problem> {
+        self.read(None, |timeline| timeline.problems())
+    }
+}
+
+/// What has happened to one scheduled time.
+#[derive(Clone, Copy, Default)]
+struct Slot {
+    /// The state of its last attempt.
+    attempt: Option<TimeState>,
+    is_acknowledged: bool,
+}
+
+/// A job with a schedule, and the model of its times.
+#[derive(Clone, Default)]
+struct Model {
+    key: Key,
+    is_self_repairing: bool,
+    /// The times of the present schedule that have passed.
+    slots: BTreeMap<u64, Slot>,
+    /// The unrepaired times of earlier schedules.
+    foreign: BTreeSet<u64>,
+    /// The time of the latest regular run.
+    latest: u64,
+    /// The time of the attempt in progress.
+    running: Option<u64>,
+    /// The time of the last regular attempt that has ended.
+    last_ended: u64,
+    /// The time of the latest completed run of a self-repairing job.
+    superseded_until: u64,
+    restored_at: u64,
+    attempt_count: usize,
+}
+
+impl Model {
+    fn new(is_self_repairing: bool) -> Self {
+        let mut model = Self { key: Key::new(), is_self_repairing, ..Self::default() };
+        model.slots.insert(START, Slot::default());
+        model.call();
+        model
+    }
+
+    fn advance_to(&mut self, now: u64) {
+        let passed = self.key.schedule.first(Stamp(self.key.now + 1), Stamp(now), usize::MAX);
+        self.slots.extend(passed.into_iter().map(|at| (at.0, Slot::default())));
+        self.key.now = now;
+    }
+
+    fn present_time(&self) -> u64 {
+        self.key.schedule.time_of(self.key.now)
+    }
+
+    fn call(&mut self) {
+        let at = self.present_time();
+        let slot = self.slots.get(&at);
+        let is_due = slot.is_some_and(|slot| !slot.attempt.is_some_and(TimeState::is_resolved));
+
+        assert_eq!(self.key.begin_regular(self.is_self_repairing), Ok(is_due));
+        if is_due {
+            self.note_start(at);
+        }
+    }
+
+    fn catch_up(&mut self, at: u64) {
+        let slot = self.slots[&at];
+        // The store lets a time that is still due run, even if it is acknowledged.
+        if at <= self.superseded_until || (slot.is_acknowledged && at == self.present_time()) {
+            return;
+        }
+
+        let kind = RunKind::CatchUp(self.key.schedule.calendar(at), ScheduleCheck::Same);
+        let is_started = self.key.begin(Some(&kind), 0) == Ok(true);
+        if self.is_repaired(at) {
+            assert!(!is_started, "{at} runs again");
+        } else if is_started {
+            self.note_start(at);
+        } else {
+            assert!(self.may_be_unknown(at), "{at} cannot be caught up");
+        }
+    }
+
+    fn note_start(&mut self, at: u64) {
+        if at == self.present_time() {
+            self.latest = at;
+        }
+        self.slots.insert(at, Slot { attempt: Some(TimeState::Running), is_acknowledged: false });
+        self.running = Some(at);
+        self.attempt_count += 1;
+    }
+
+    fn end(&mut self, outcome: TimeState) {
+        let Some(at) = self.running.take() else { return };
+        self.key.end(outcome);
+        self.slots.insert(at, Slot { attempt: Some(outcome), is_acknowledged: false });
+
+        if at == self.latest {
+            self.last_ended = at;
+        }
+        if self.is_self_repairing && outcome == TimeState::Completed {
+            self.superseded_until = self.superseded_until.max(at);
+            self.foreign.clear();
+        }
+        if self.is_self_repairing && outcome.is_resolved() && at == self.latest {
+            self.note_acknowledged(at);
+        }
+    }
+
+    fn acknowledge(&mut self, until: u64) {
+        if self.running.is_none_or(|at| at == self.latest) {
+            assert!(self.key.record.acknowledge(Stamp(until)));
+            self.note_acknowledged(until);
+        }
+    }
+
+    fn note_acknowledged(&mut self, until: u64) {
+        self.foreign.retain(|at| *at > until);
+        for (at, slot) in self.slots.range_mut(..=until) {
+            slot.is_acknowledged |= *at != self.latest;
+        }
+    }
+
+    /// Moves the schedule by half an hour, if the present time has completed.
+    fn change_schedule(&mut self) {
+        let is_completed = self.slots.contains_key(&self.latest) && self.is_repaired(self.latest);
+        if self.latest != self.present_time() || !is_completed {
+            return;
+        }
+
+        let unrepaired = self.unrepaired_times();
+        self.foreign.extend(unrepaired);
+        self.slots.clear();
+        self.key.schedule.offset = HOUR / 2 - self.key.schedule.offset;
+        self.latest = self.present_time();
+
+        let calendar = self.key.schedule.calendar(self.latest);
+        let check = ScheduleCheck::Replace;
+        let kind = RunKind::SetSchedule { calendar, check, start_delay_ms: 0 };
+        assert_eq!(self.key.begin(Some(&kind), 0), Ok(false));
+    }
+
+    /// Returns to a backup, checks the job's doubt, and trusts the restored record.
+    fn restore(&mut self, mut backup: Self) {
+        let gap = RestoreGap { since: Stamp(backup.key.now), until: Stamp(self.key.now) };
+        backup.end(TimeState::Interrupted);
+        backup.advance_to(self.key.now);
+        backup.key.token = self.key.token;
+        backup.key.record.restore(gap.until);
+        *self = Self { restored_at: gap.until.0, ..backup };
+
+        let may_have_run = self.failed_time().is_some() || self.latest < self.present_time();
+        let problems = self.key.read(Some(gap), |timeline| timeline.problems());
+        assert_eq!(matches!(problems[..], [Problem::Unknown(_), ..]), may_have_run);
+    }
+
+    fn step(&mut self, rng: &mut Rng, backup: &mut Self) {
+        let time = rng.pick(&Vec::from_iter(self.slots.keys().copied().chain([START])));
+        match rng.below(24) {
+            0..6 => {
+                let at = self.present_time() + rng.pick(&[0, 1, 1, 1, 2, 5]) * HOUR;
+                self.advance_to(self.key.now.max(at + rng.pick(&[2, 2, 20]) * MINUTE));
+            }
+            6 => self.acknowledge(time),
+            7 => *backup = self.clone(),
+            8 if rng.below(3) == 0 => self.restore(backup.clone()),
+            _ if self.running.is_some() => self.end(rng.pick(&OUTCOMES)),
+            9 => self.change_schedule(),
+            10..16 if self.slots.contains_key(&time) => self.catch_up(time),
+            _ => self.call(),
+        }
+    }
+
+    fn state_of(&self, at: u64) -> TimeState {
+        let Slot { attempt, is_acknowledged } = self.slots[&at];
+        match attempt {
+            Some(state) if state.is_resolved() || at <= self.superseded_until => state,
+            None if at <= self.superseded_until => TimeState::Superseded,
+            _ if is_acknowledged => TimeState::Marked,
+            Some(state) => state,
+            None if self.key.now <= at + TOLERANCE => TimeState::Due,
+            None => TimeState::Missed,
+        }
+    }
+
+    fn is_repaired(&self, at: u64) -> bool {
+        self.state_of(at).is_resolved() || (at <= self.superseded_until && at != self.latest)
+    }
+
+    fn may_be_unknown(&self, at: u64) -> bool {
+        at <= self.restored_at || self.attempt_count > HISTORY_MAX
+    }
+
+    /// Returns the time of the last regular attempt that has ended, unless it is repaired.
+    fn failed_time(&self) -> Option<u64> {
+        Some(self.last_ended).filter(|at| self.slots.contains_key(at) && !self.is_repaired(*at))
+    }
+
+    /// Returns the times that are late or have failed. A retry in progress repairs nothing.
+    fn unrepaired_times(&self) -> BTreeSet<u64> {
+        let is_first_attempt = |at| at == self.latest && at != self.last_ended;
+        let times = self.slots.keys().copied().filter(|at| !self.is_repaired(*at));
+        times.filter(|at| self.state_of(*at) != TimeState::Due && !is_first_attempt(*at)).collect()
+    }
+
+    fn check_states(&self, timeline: &Timeline<'_>) {
+        for (&at, slot) in &self.slots {
+            let state = timeline.state_of(Stamp(at));
+            // The history can lose a completed catch-up run before the failure that it repaired.
+            let is_forgotten = match state {
+                TimeState::Unknown => self.may_be_unknown(at),
+                TimeState::Marked => slot.is_acknowledged && self.attempt_count > HISTORY_MAX,
+                _ => false,
+            };
+            if !is_forgotten {
+                assert_eq!(state, self.state_of(at), "the state of {at}");
+            }
+        }
+        for entry in timeline.recent(5).iter().filter(|it| self.slots.contains_key(&it.at.0)) {
+            assert_eq!(entry.state, timeline.state_of(entry.at));
+        }
+    }
+
+    fn check_problems(&self, timeline: &Timeline<'_>) {
+        let problems = timeline.problems();
+        let failed = problems.iter().find(|it| matches!(it, Problem::Interrupted(_)));
+        let expected = self.failed_time().map(|at| RunId::At(Stamp(at)));
+        assert_eq!(failed.and_then(|problem| problem.run()), expected);
+
+        let is_overdue = problems.iter().any(|it| matches!(it, Problem::Overdue(_)));
+        assert_eq!(is_overdue, timeline.is_overdue());
+
+        let unrepaired = timeline.unrepaired(Stamp(0), 1_000);
+        assert_eq!(unrepaired.ranges.is_empty(), self.foreign.is_empty());
+
+        // Until the next regular run, the times that a restore has lost are one problem.
+        let expected = self.unrepaired_times();
+        let is_healthy = expected.is_empty() && self.foreign.is_empty();
+        if self.latest + HOUR <= self.restored_at {
+            assert!(is_healthy || !problems.is_empty(), "{expected:?} raise no problem");
+            return;
+        }
+        assert_eq!(problems.is_empty(), is_healthy, "{problems:?}");
+
+        let current = problems.iter().filter_map(|problem| match problem.run()? {
+            RunId::At(at) => Some(at.0),
+            RunId::Token(_) => None,
+        });
+        let listed = unrepaired.times.iter().map(|(at, _)| at.0);
+        assert_eq!(current.chain(listed).collect::<BTreeSet<_>>(), expected);
+
+        let mut later = expected.range(self.latest + 1..);
+        assert_eq!(is_overdue, later.any(|at| self.slots[at].attempt.is_none()));
+    }
+}
+
+/// Names the case in the output of a failed test.
+struct Case(u64, usize);
+
+impl Drop for Case {
+    #[expect(clippy::print_stderr, reason = "the test harness shows it after a failure")]
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("seed {}, step {}", self.0, self.1);
+        }
+    }
+}
+
+#[test]
+fn timeline_of_a_schedule_agrees_with_the_model() {
+    for seed in 0..150 {
+        let mut rng = Rng(seed);
+        let mut model = Model::new(seed % 3 == 0);
+        let mut backup = model.clone();
+        for step in 0..100 {
+            let _case = Case(seed, step);
+            model.step(&mut rng, &mut backup);
+            model.key.read(None, |timeline| {
+                model.check_states(timeline);
+                model.check_problems(timeline);
+            });
+        }
+    }
+}
+
+#[test]
+fn failure_without_a_schedule_lasts_until_a_run_completes() {
+    for seed in 0..100 {
+        let (mut rng, mut key) = (Rng(seed), Key::new());
+        let every_ms = if seed % 2 == 0 { HOUR } else { 0 };
+        let mut failure = None;
+        for step in 0..40 {
+            let _case = Case(seed, step);
+            key.now += rng.pick(&[0, HOUR]);
+            if !key.begin(None, every_ms).unwrap() {
+                continue;
+            }
+            assert_eq!(key.problems(), Vec::from_iter(failure));
+
+            let outcome = rng.pick(&OUTCOMES);
+            key.end(outcome);
+            let run = RunId::Token(Token(key.token));
+            failure = (!outcome.is_resolved()).then_some(Problem::Interrupted(run));
+            assert_eq!(key.problems(), Vec::from_iter(failure));
+        }
+    }
+}
+
+#[test]
+fn run_in_the_future_is_a_problem_while_it_blocks_calls() {
+    for has_schedule in [false, true] {
+        let call = |key: &mut Key| match has_schedule {
+            true => key.begin_regular(false),
+            false => key.begin(None, HOUR),
+        };
+        let mut key = Key::new();
+        call(&mut key).unwrap();
+        key.end(TimeState::Completed);
+
+        for early in [720 * HOUR, HOUR / 2] {
+            key.now = START - early;
+            assert!(matches!(call(&mut key), Err(Error::ClocksDiffer { .. })));
+            assert_eq!(key.problems(), [Problem::Future(Stamp(START))]);
+        }
+        key.now = START - 1_000;
+        assert_eq!(key.problems(), []);
+    }
+}
+
+#[test]
+fn problems_of_a_long_outage_need_only_a_few_times() {
+    let mut key = Key::new();
+    key.begin_regular(false).unwrap();
+    key.end(TimeState::Completed);
+    let last = START + 10_000 * HOUR;
+    key.now = last + HOUR / 2;
+
+    let overdue = Problem::Overdue(Some(RunId::At(Stamp(last))));
+    assert_eq!(key.problems(), [overdue, Problem::Unrepaired(Stamp(last - HOUR))]);
+    assert!(key.schedule.listed.take() <= 4);
+
+    key.begin_regular(false).unwrap();
+    assert_eq!(key.problems(), [Problem::Unrepaired(Stamp(last - HOUR))]);
+    assert!(key.schedule.listed.take() <= 5);
+}
