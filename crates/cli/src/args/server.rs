@@ -18,7 +18,8 @@ pub(crate) struct Server {
     #[arg(long, value_name = "FILE", env = "LOCKKEEPER_CONFIG", hide_env_values = true)]
     pub(crate) config: Option<PathBuf>,
 
-    /// Directory for the log and snapshots; required, unless the configuration sets it
+    /// Directory for the log and snapshots, which must exist unless --join is set; required, unless
+    /// the configuration sets it
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
 

@@ -33,6 +33,7 @@ impl Deployment {
         cluster.admin("cert new cluster.pem")?;
         fs::write(cluster.path("ca.pem"), cluster.admin("cert authority cluster.pem")?)?;
         for id in 1..=3 {
+            fs::create_dir(cluster.servers.data_dir(id))?;
             fs::write(cluster.path(&format!("{id}.toml")), cluster.config(id, minutes))?;
             cluster.servers.spawn(id, cluster.command(&format!("server --config {id}.toml")));
         }

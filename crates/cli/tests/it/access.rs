@@ -408,6 +408,7 @@ fn access_token_url_names_a_single_server_by_its_most_specific_address() {
         server.args(["--net", LOCKKEEPER, "server"]).args(flags.split(' '));
         server.args("--id 1 --tls cluster.pem --listen-peer 0.0.0.0:2380 --data-dir".split(' '));
         server.arg(home.path("data"));
+        fs::create_dir(home.path("data")).unwrap();
         let _server = home.spawn_command(server.current_dir(home.path(".")));
         let socket = home.path("data/admin.sock");
         // The request arrives before the cluster is bootstrapped.

@@ -119,6 +119,7 @@ fn cluster_bootstraps_grows_and_shrinks_with_etcd_flags() {
     assert!(added.contains(&format!("n1={}", members.peer(1))), "{added}");
     assert!(members.run_etcdctl(1, "member list").contains("unstarted"));
     assert_eq!(members.voters(1), 2, "a member that has not started must not be a voter");
+    fs::create_dir(members.home.path("new")).unwrap();
     let mut mistaken = members.start(3, &format!("{} --data-dir new", members.list(&[1, 2, 3])));
     wait_for_log(&mistaken, EXISTING);
     mistaken.signal(Signal::TERM);

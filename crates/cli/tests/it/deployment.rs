@@ -13,6 +13,7 @@ fn start(home: &Home, group: &Cluster, id: u64, flags: &[&str]) -> Running {
     let list = format!("{},{}", group.member(1), group.member(2));
     let mut command = home.command(&["server", "--listen", "127.0.0.1:0", "--cluster", &list]);
     command.args(["--listen-peer", &group.peer(id)]).args(flags);
+    std::fs::create_dir_all(group.data_dir(id)).unwrap();
     command.env("LOCKKEEPER_DATA_DIR", group.data_dir(id));
     command.env("LOCKKEEPER_LISTEN_UNIX", home.path(&format!("{id}.sock")));
     home.spawn_command(command.env("NOTIFY_SOCKET", home.path(&format!("{id}.notify"))))

@@ -20,6 +20,7 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn start(home: &Home, directory: &str) -> Self {
+        std::fs::create_dir_all(home.path(directory)).unwrap();
         let mut command = home.command(&["server", "--insecure", "--data-dir"]);
         command.arg(home.path(directory));
         command.args(["--listen", "127.0.0.1:0", "--listen-peer", "127.0.0.1:0"]);

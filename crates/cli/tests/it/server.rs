@@ -73,44 +73,6 @@ fn server_without_a_data_directory_opens_only_existing_data() {
 }
 
 #[test]
-fn single_server_creates_its_data_directory_only_in_an_existing_absolute_path() {
-    let [clients, peers] = free_addresses();
-    let native = format!("server --insecure --listen {clients} --listen-peer {peers}");
-    let listed = format!("{native} --id 1 --cluster 1={peers}");
-    let etcd = format!(
-        "--as etcd --listen-client-urls http://{clients} --listen-peer-urls http://{peers} \
-         --initial-advertise-peer-urls http://{peers}"
-    );
-    for line in [native, listed, etcd] {
-        let home = Home::new();
-        fs::create_dir(home.path("prepared")).unwrap();
-        for (path, refusal) in [
-            ("data".into(), Some("the path is relative")),
-            ("prepared/data".into(), Some("the path is relative")),
-            (home.path("disk/data"), Some("its parent is missing")),
-            ("prepared".into(), None),
-            (home.path("new"), None),
-        ] {
-            let mut command = home.command(&Vec::from_iter(line.split(' ')));
-            let mut server = home.spawn_command(command.arg("--data-dir").arg(&path));
-            let directory = home.path(".").join(&path);
-            if let Some(cause) = refusal {
-                server.assert(78, &[cause, "mkdir", "[LK-CONFIG]"]);
-                assert!(!directory.exists() && !home.path("disk").exists(), "{line}");
-            } else {
-                wait_for("the server listens", || TcpStream::connect(&clients).ok());
-                let url = format!("--url=lockkeeper://{clients}");
-                let lock = ["lock", "x", &url, "--wait=60s", "--", "true"];
-                Finished::run(&mut home.command(&lock)).assert(0, &[]);
-                assert!(directory.join("identity").exists(), "{line}");
-                server.signal(Signal::TERM);
-                server.assert(0, &[]);
-            }
-        }
-    }
-}
-
-#[test]
 fn invalid_log_level_is_rejected_from_file_flag_and_environment() {
     let home = Home::new();
     fs::write(home.path("loud.toml"), "log_level = \"loud\"\n").unwrap();
@@ -141,15 +103,15 @@ fn invalid_log_level_is_rejected_from_file_flag_and_environment() {
 fn unknown_environment_variable_is_rejected() {
     let home = Home::new();
     let server = |options: &[&str], variable: &str, value: &str| {
-        let mut command = home.command(&["server", "--listen=127.0.0.1:0", "--data-dir"]);
-        command.arg(home.path("data")).arg("--insecure");
+        let mut command = home.command(&["server", "--listen=127.0.0.1:0", "--data-dir=."]);
+        command.arg("--insecure");
         Finished::run(command.args(options).env(variable, value))
     };
     let text = ["LOCKKEEPER_CLUSTR is not a known setting", "did you mean LOCKKEEPER_CLUSTER?"];
     for options in [&["--check"][..], &[]] {
         server(options, "LOCKKEEPER_CLUSTR", "1=a:1,2=b:1,3=c:1").assert(78, &text);
     }
-    assert!(!home.path("data").exists());
+    assert!(!home.path("identity").exists());
     server(&["--check"], "LOCKKEEPER_PORT", "tcp://10.0.0.1:2379").assert(0, &[]);
     server(&["--check"], "LOCKKEEPER_HANDLE_FILE", "deploy.handle").assert(0, &[]);
 }

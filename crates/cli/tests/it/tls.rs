@@ -112,7 +112,7 @@ fn secrets_on_stdout_make_a_file_private() {
 fn tls_files_are_validated_before_startup() {
     let home = Home::new();
     let check = |tls: &str, more: &[&str]| {
-        let flags = ["server", "--data-dir=/data", "--check", "--tls", tls];
+        let flags = ["server", "--data-dir=.", "--check", "--tls", tls];
         Finished::run(&mut home.command(&[&flags, more].concat()))
     };
     cluster_file(&home, "cluster.pem");

@@ -161,7 +161,7 @@ fn invalid_or_misplaced_configuration_file_is_an_error() {
 #[test]
 fn job_without_a_token_fails_on_a_remote_tls_server() {
     let script = format!(
-        "ip address add 10.0.1.1/32 dev lo; lockkeeper cert new cluster.pem
+        "ip address add 10.0.1.1/32 dev lo; lockkeeper cert new cluster.pem; mkdir data
          lockkeeper server --data-dir $PWD/data --listen 10.0.1.1:2379 --tls cluster.pem 2> log &
          until lockkeeper --url unix:$PWD/data/admin.sock status 2> error; do sleep 0.1; done
          timeout 60 {LOCKKEEPER} --url lockkeeper://10.0.1.1 -q once x --keep 1d -- true"

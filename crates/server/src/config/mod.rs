@@ -22,6 +22,7 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use lockkeeper_api::text::ShellWord;
 use lockkeeper_core::{KeyServer, TTL_MS_MAX, TTL_MS_MIN};
 use lockkeeper_node::{Member, NodeConfig, NodeId, Start, Timers};
 use lockkeeper_tls::FileError;
@@ -54,6 +55,9 @@ const HISTORY_BYTES_MIN: u64 = 1 << 20;
 pub struct ServerConfig {
     /// The configuration of the Raft node.
     pub node: NodeConfig,
+    /// Whether a missing data directory is created. A durable server that could bootstrap a cluster
+    /// must not create it, because it cannot tell its first start from a missing disk.
+    pub creates_data_dir: bool,
     /// The `host:port` to listen on for native protocol clients. If it is `None`, only clients on
     /// this machine are served.
     pub listen: Option<String>,
@@ -123,6 +127,7 @@ impl ServerConfig {
         let zookeeper = ZooKeeperSettings::default();
         Self {
             node: NodeConfig { tick: zookeeper.tick_time, ..NodeConfig::new(id, data_dir) },
+            creates_data_dir: true,
             listen: Some("127.0.0.1:0".to_owned()),
             advertise: None,
             listen_unix: None,
@@ -179,13 +184,6 @@ impl ServerConfig {
         let of_file = file.map(Settings::from_file).transpose()?.unwrap_or_default();
         let of_environment = Settings::from_environment(environment)?;
         let overrides = with_log_filter(flags)?.or(of_environment);
-        // The file outlasts the working directory that it was written for.
-        if let Some(path) = of_file.data_dir.as_ref().filter(|_| overrides.data_dir.is_none())
-            && path.is_relative()
-            && !has_data(path)
-        {
-            return Err(ConfigError::RelativeDataDir { path: path.clone() });
-        }
         let config = Self::from_settings(overrides.or(of_file))?;
         config.check()?;
         Ok(config)
@@ -245,6 +243,7 @@ impl ServerConfig {
         node.protection_max = consul.protection_max(node.ttl_max);
         Ok(Self {
             node,
+            creates_data_dir: joins,
             listen: Some(settings.listen.unwrap_or_else(|| LISTEN.to_owned())),
             advertise: settings.advertise,
             listen_unix: settings.listen_unix,
@@ -335,8 +334,16 @@ impl ServerConfig {
                 return Err(ConfigError::Zero { key });
             }
         }
-        paths::check_single_server(self)?;
         self.check_plaintext_listeners()
+    }
+
+    /// Checks that the data directory exists or may be created, without changing anything.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`ConfigError`] with the directory's absolute path.
+    pub fn check_data_dir(&self) -> Result<(), ConfigError> {
+        paths::check_data_dir(self)
     }
 
     /// Rejects a TCP listener without TLS, unless the configuration allows it.
@@ -694,26 +701,30 @@ pub enum ConfigError {
         /// The default directory.
         default: String,
     },
-    /// The configuration file has a relative data directory, which has no data.
+    /// The data directory of a server that could bootstrap a cluster does not exist.
     #[error(
-        "the configuration file's data_dir {path:?} is relative, and has no data in this working \
-         directory: use an absolute path. If this server has run before, use its existing directory"
-    )]
-    RelativeDataDir {
-        /// The configured path.
-        path: PathBuf,
-    },
-    /// A single server's data directory does not exist, and its data is probably elsewhere.
-    #[error(
-        "the data directory {path:?} does not exist, and is not created because {cause}. If this \
-         server has run before, use its existing directory, or mount its disk. For a new server, \
-         create the directory with mkdir"
+        "the data directory {path:?} does not exist. If this server has run before, check that its \
+         disk is mounted and that its working directory has not changed. For a new server, or one \
+         that replaces a failed member, create the directory as the server's user: `mkdir -p {}`",
+        ShellWord(&path.to_string_lossy())
     )]
     UncreatedDataDir {
-        /// The configured path.
+        /// The absolute path.
         path: PathBuf,
-        /// Why the path is in doubt.
-        cause: &'static str,
+    },
+    /// The data directory or one of its parents is a symbolic link whose target does not exist.
+    #[error(
+        "the data directory {path:?} does not exist, because {link:?} is a dangling symbolic link \
+         to {target:?}. Mount the target's disk, or correct the link. For a new server, create the \
+         target"
+    )]
+    DanglingDataDir {
+        /// The absolute path.
+        path: PathBuf,
+        /// The symbolic link.
+        link: PathBuf,
+        /// The link's target.
+        target: PathBuf,
     },
     /// The server has no ID, and cannot tell which entry of the member list is its own.
     #[error(

@@ -2,9 +2,8 @@
 
 use std::fs;
 use std::os::unix::fs::FileTypeExt;
-use std::path::Path;
+use std::path::{self, Path, PathBuf};
 
-use lockkeeper_node::Start;
 use lockkeeper_wire::HostPort;
 
 use super::listeners;
@@ -63,31 +62,26 @@ pub(super) fn check(config: &ServerConfig) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Rejects a missing data directory of a single server, if its data is probably elsewhere.
-///
-/// No peer can tell such a server that it has lost its locks and records.
-pub(super) fn check_single_server(config: &ServerConfig) -> Result<(), ConfigError> {
-    let path = &config.node.data_dir;
-    let is_single = match &config.node.start {
-        Start::Single => true,
-        Start::Together(members) => members.len() == 1,
-        Start::Join => false,
-    };
-    if !is_single || !is_missing(path) {
+/// Rejects a missing data directory, unless the server may create it.
+pub(super) fn check_data_dir(config: &ServerConfig) -> Result<(), ConfigError> {
+    let configured = &config.node.data_dir;
+    // Opening the directory reports other errors.
+    if !matches!(configured.try_exists(), Ok(false)) {
         return Ok(());
     }
 
-    let cause = if path.is_relative() {
-        "the path is relative"
-    } else if path.parent().is_some_and(is_missing) {
-        "its parent is missing too"
-    } else {
-        return Ok(());
-    };
-    Err(ConfigError::UncreatedDataDir { path: path.clone(), cause })
+    // Collecting the components drops a trailing slash, which would hide a symbolic link.
+    let absolute = path::absolute(configured).unwrap_or_else(|_| configured.clone());
+    let path: PathBuf = absolute.components().collect();
+    if let Some((link, target)) = path.ancestors().find_map(dangling_link) {
+        return Err(ConfigError::DanglingDataDir { path, link, target });
+    }
+
+    if config.creates_data_dir { Ok(()) } else { Err(ConfigError::UncreatedDataDir { path }) }
 }
 
-/// Returns whether a path is known not to exist. Opening the directory reports other errors.
-fn is_missing(path: &Path) -> bool {
-    matches!(path.try_exists(), Ok(false))
+/// Returns `path` and its target, if `path` is a symbolic link whose target does not exist.
+fn dangling_link(path: &Path) -> Option<(PathBuf, PathBuf)> {
+    let target = fs::read_link(path).ok().filter(|_| !path.exists())?;
+    Some((path.to_owned(), path.parent()?.join(target)))
 }

@@ -114,8 +114,10 @@ impl Cluster {
     }
 
     /// Builds a server's command. `flags` can override `--id`, `--listen` and `--listen-peer`.
-    /// A server without TLS gets `--insecure`.
+    /// A server without TLS gets `--insecure`. Creates the data directory if it is missing.
     pub fn command(&self, id: u64, flags: &[&str]) -> Command {
+        fs::create_dir_all(self.data_dir(id)).expect("a data directory");
+
         let mut command = Command::new(&self.program);
         command.args(["server", "--data-dir"]).arg(self.data_dir(id)).args(flags);
         let has_tls = flags.contains(&"--tls") || self.variables.contains_key("LOCKKEEPER_TLS");

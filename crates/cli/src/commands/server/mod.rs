@@ -29,6 +29,7 @@ pub(crate) async fn run(global: &Global, flags: args::Server) -> Result<u8, Fail
     }
     if check {
         logs::parse(&config.log_level)?;
+        config.check_data_dir()?;
         output::line("the configuration is valid")?;
         return Ok(0);
     }
