@@ -21,11 +21,7 @@ type typeUse struct {
 }
 
 func (u typeUse) encodesItself() bool {
-	return u.preferred(encoders) >= 0
-}
-
-func (u typeUse) decodesItself() bool {
-	return typeUse{u.Type, true}.preferred(decoders) >= 0
+	return u.encoder() != nil
 }
 
 // typeCheck finds dropped fields without a value. It cannot see the contents of an interface.
@@ -52,8 +48,12 @@ func (c typeCheck) visit(u typeUse) error {
 	}
 	c.seen[u] = true
 
-	if u.Kind() != reflect.Pointer && u.encodesItself() {
-		if err := c.visitMethods(u, 0); err != nil || !c.isResult || u.decodesItself() {
+	if u.Kind() != reflect.Pointer {
+		err := checkPromotion(u.Type, u.encoder())
+		if c.isResult {
+			err = cmp.Or(err, checkPromotion(u.Type, u.decoder()))
+		}
+		if err != nil || u.encodesItself() && (!c.isResult || u.decoder() != nil) {
 			return err
 		}
 	}
@@ -67,27 +67,6 @@ func (c typeCheck) visit(u typeUse) error {
 		return cmp.Or(c.visit(typeUse{u.Key(), false}), c.visit(typeUse{u.Elem(), false}))
 	case reflect.Struct:
 		return c.visitFields(u)
-	}
-	return nil
-}
-
-// visitMethods accepts a type's own encoder and decoder. Inherited ones cover only their field.
-func (c typeCheck) visitMethods(u typeUse, depth int) error {
-	in := u.inherited(false)
-	if in == nil && c.isResult {
-		in = u.inherited(true)
-	}
-	if in == nil {
-		return nil
-	}
-
-	if omitted := in.omitted(); len(omitted) > 0 {
-		return in.errDropped(omitted[0])
-	}
-
-	// The limit ends the search in a struct that embeds a pointer to itself.
-	if source := withoutPointer(in.source.Type); depth < maxDepth {
-		return c.visitMethods(typeUse{source, true}, depth+1)
 	}
 	return nil
 }

@@ -2,6 +2,10 @@ package integration
 
 import (
 	"encoding/json"
+	"encoding/json/jsontext"
+	jsonv2 "encoding/json/v2"
+	"errors"
+	"fmt"
 	"math/big"
 	"net/netip"
 	"sync"
@@ -18,27 +22,37 @@ type (
 		Amount int
 	}
 
-	// The next three types have their own encoder and decoder, and halfOwn inherits its decoder.
+	// undeclared and nullTime have their own methods, but only nullTime declares that.
+	undeclared struct {
+		time.Time
+		Valid bool
+	}
+	nullTime struct {
+		time.Time
+		Valid bool `json:"-"`
+	}
+
+	// entry has methods that time.Time lacks, and halfOwn inherits its decoder.
 	entry struct {
 		time.Time
 		cents int
 	}
-	nullTime struct {
-		time.Time
-		Valid bool
+	halfOwn entry
+
+	// priced has an encoder that needs a pointer, unlike that of money.
+	priced struct {
+		money
+		Quantity *int
 	}
-	day struct {
-		time.Time
-		IsDate bool
-	}
-	halfOwn nullTime
+
+	// Lenient has only a decoder.
+	Lenient struct{ ID int }
+
+	// Linked embeds itself.
+	Linked struct{ *Linked }
 )
 
-func (e entry) MarshalJSON() ([]byte, error) { return json.Marshal([]any{e.Time, e.cents}) }
-
-func (e *entry) UnmarshalJSON(data []byte) error {
-	return json.Unmarshal(data, &[]any{&e.Time, &e.cents})
-}
+func (u undeclared) MarshalJSON() ([]byte, error) { return nullTime(u).MarshalJSON() }
 
 func (n nullTime) MarshalJSON() ([]byte, error) {
 	if !n.Valid {
@@ -52,22 +66,26 @@ func (n *nullTime) UnmarshalJSON(data []byte) error {
 	return n.Time.UnmarshalJSON(data)
 }
 
-func (d day) MarshalJSON() ([]byte, error) {
-	if d.IsDate {
-		return json.Marshal(d.Format(time.DateOnly))
-	}
-	return d.Time.MarshalJSON()
+func (e entry) MarshalJSONTo(out *jsontext.Encoder) error {
+	return jsonv2.MarshalEncode(out, []any{e.Time, e.cents})
 }
 
-func (d *day) UnmarshalJSON(data []byte) (err error) {
-	d.Time, err = time.Parse(`"`+time.DateOnly+`"`, string(data))
-	if d.IsDate = err == nil; d.IsDate {
-		return nil
-	}
-	return d.Time.UnmarshalJSON(data)
+func (e *entry) UnmarshalJSONFrom(in *jsontext.Decoder) error {
+	var parts [2]jsontext.Value
+	return errors.Join(jsonv2.UnmarshalDecode(in, &parts),
+		json.Unmarshal(parts[0], &e.Time), json.Unmarshal(parts[1], &e.cents))
 }
 
-func (h halfOwn) MarshalJSON() ([]byte, error) { return nullTime(h).MarshalJSON() }
+func (h halfOwn) MarshalJSONTo(out *jsontext.Encoder) error { return entry(h).MarshalJSONTo(out) }
+
+func (p *priced) MarshalJSON() ([]byte, error) { return json.Marshal([]any{p.money, p.Quantity}) }
+
+func (l *Lenient) UnmarshalJSON(data []byte) error {
+	type plain Lenient
+	return json.Unmarshal(data, (*plain)(l))
+}
+
+func (Linked) MarshalJSON() ([]byte, error) { return []byte("1"), nil }
 
 func TestFieldBesideAnInheritedEncoderIsRefusedBeforeTheWork(t *testing.T) {
 	_, client := start(t, longTTL)
@@ -94,8 +112,9 @@ func TestFieldBesideAnInheritedEncoderIsRefusedBeforeTheWork(t *testing.T) {
 		}
 	)
 
-	refusesAnywhere[Stamped](t, client, "field Amount of integration.Stamped, whose MarshalJSON "+
-		"behaves like that of the embedded time.Time; give the embedded field a name")
+	refusesAnywhere[Stamped](t, client, "field Amount of integration.Stamped if its MarshalJSON is "+
+		"that of the embedded time.Time; give the embedded field a name, implement MarshalJSONTo")
+	refusesAnywhere[undeclared](t, client, "`json:\"-\"` if it is not needed or the struct's own")
 	refusesAnywhere[struct{ Stamped }](t, client, "field Amount")
 	refusesAnywhere[pointer](t, client, "field Amount")
 	refusesAnywhere[text](t, client, "field Amount")
@@ -111,8 +130,18 @@ func TestFieldBesideAnInheritedEncoderIsRefusedBeforeTheWork(t *testing.T) {
 
 func TestInheritedDecoderSuitsOnlyAnInput(t *testing.T) {
 	_, client := start(t, longTTL)
-	refusesType(t, client, halfOwn{}, "field Valid of integration.halfOwn, whose UnmarshalJSON")
-	equal(t, once(t, client, "a", 1, lk.Input(halfOwn{})), 1)
+	type order struct {
+		Lenient
+		Amount int
+	}
+
+	refusesType(t, client, halfOwn{}, "field cents of integration.halfOwn if its UnmarshalJSON")
+	refusesType(t, client, order{}, "field Amount of integration.order if its UnmarshalJSON")
+	refusesType(t, client, []*priced{}, "field Quantity of integration.priced if its UnmarshalJSON")
+
+	for _, input := range []any{halfOwn{}, order{}, &priced{}, Linked{}} {
+		equal(t, once(t, client, fmt.Sprintf("%T", input), 1, lk.Input(input)), 1)
+	}
 }
 
 func TestEmbeddedEncoderThatLosesNothingIsAccepted(t *testing.T) {
@@ -129,5 +158,5 @@ func TestEmbeddedEncoderThatLosesNothingIsAccepted(t *testing.T) {
 	replaysAnywhere(t, client, entry{at, 1999})
 	replaysAnywhere(t, client, struct{ entry }{entry{at, 1999}})
 	replaysAnywhere(t, client, nullTime{at, true})
-	replaysAnywhere(t, client, day{at, true})
+	replaysAnywhere(t, client, struct{ Lenient }{Lenient{7}})
 }
