@@ -10,7 +10,6 @@ import com.fasterxml.jackson.annotation.JsonIncludeProperties;
 import com.fasterxml.jackson.annotation.JsonSubTypes;
 import java.io.Serializable;
 import java.lang.annotation.Annotation;
-import java.lang.invoke.MethodType;
 import java.lang.reflect.Field;
 import java.lang.reflect.Modifier;
 import java.lang.reflect.Type;
@@ -21,8 +20,11 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
-import java.util.function.Predicate;
+import java.util.function.BiPredicate;
 import java.util.stream.Stream;
+import lockkeeper.Shapes.Bean;
+import lockkeeper.Shapes.Part;
+import lockkeeper.Shapes.Property;
 
 /** Finds the fields of a type and of its parts that a mapper would silently omit. */
 final class DroppedFields {
@@ -33,33 +35,11 @@ final class DroppedFields {
     /** The mapper chooses the class of such a value from its JSON. */
     private static final Set<Class<?>> UNTYPED =
         Set.of(Object.class, Number.class, Serializable.class);
-
-    /** Describes how one mapper treats types. */
-    interface Shapes {
-        Shape describe(Type type);
-
-        /** Whether the type or its elements are abstract, and the mapper knows no class to read. */
-        boolean isUnreadable(Type type);
-    }
-
-    /**
-     * How a mapper treats a type.
-     *
-     * @param classes the type's class, and those of its properties with a custom serializer
-     * @param bean the class if it is encoded property by property, and otherwise null
-     * @param properties the properties that the encoding preserves
-     * @param ignored the properties that the application has excluded
-     * @param parts the types of the nested values that have no custom serializer
-     */
-    record Shape(List<Class<?>> classes, Class<?> bean, List<Property> properties,
-            Set<String> ignored, List<Type> parts) {
-        static Shape of(Class<?> type, List<Type> parts) {
-            return new Shape(List.of(type), null, List.of(), Set.of(), parts);
-        }
-    }
-
-    /** {@code name} is the Java name, before any renaming. */
-    record Property(String name, Class<?> type, boolean isSettable) { }
+    /** The ways in which a property belongs to a field, from the most to the least specific. */
+    private static final List<BiPredicate<Property, Field>> LINKS = List.of(
+        (property, field) -> field.getName().equals(property.field()),
+        (property, field) -> field.getName().equals(property.javaName()),
+        DroppedFields::isNamedAfter);
 
     /**
      * The outcome of a search.
@@ -94,55 +74,58 @@ final class DroppedFields {
             return;
         }
 
-        Shape shape = shapes.describe(type);
-        classes.addAll(shape.classes());
-        Class<?> bean = shape.bean();
-        if (bean != null) {
-            if (variants.merge(bean, 1, Integer::sum) > VARIANTS_MAX) {
-                return;
+        Class<?> raw = shapes.classOf(type);
+        classes.add(raw);
+        Bean bean = shapes.beanOf(type);
+        if (bean == null) {
+            Stream.ofNullable(shapes.contentOf(type)).forEach(this::visit);
+        } else if (variants.merge(raw, 1, Integer::sum) <= VARIANTS_MAX) {
+            if (!Modifier.isAbstract(raw.getModifiers())) {
+                compare(raw, bean);
             }
-            if (!Modifier.isAbstract(bean.getModifiers())) {
-                compare(shape);
-            }
-            subtypesOf(bean).forEach(this::visit);
+            subtypesOf(raw).forEach(this::visit);
+            bean.parts().stream().filter(it -> it.type() != null).forEach(this::visitPart);
+        }
+    }
+
+    private void visitPart(Part part) {
+        if (!part.hasSerializer()) {
+            visit(part.type());
+            return;
         }
 
-        shape.parts().forEach(this::visit);
+        Type element = Objects.requireNonNullElse(shapes.contentOf(part.type()), part.type());
+        classes.add(shapes.classOf(part.type()));
+        classes.add(shapes.classOf(element));
     }
 
     /**
-     * Matches each field with a property. Jackson links the two only if their names agree, and does
-     * not show which field an accessor uses, as with {@code isPaid} and the property {@code paid}.
-     * A property without a field of its own therefore stands for one other field. A mere getter
-     * must be able to return that field, because it may be derived.
+     * Reports the fields without a property. Only its name shows which field an accessor uses, so
+     * the application must mark a field that accessors with other names preserve.
      */
-    private void compare(Shape shape) {
-        List<Property> unmatched = new ArrayList<>(shape.properties());
-        List<Field> fields = new ArrayList<>(fieldsOf(shape.bean()));
-        fields.removeIf(field -> take(unmatched, it -> it.name().equals(field.getName())));
-        fields.removeIf(field -> isExcluded(field, shape));
-
-        List<String> names = fields.stream()
-            .map(it -> it.getDeclaringClass().getName() + "." + it.getName()).toList();
-        fields.removeIf(field -> take(unmatched, it -> it.type() == field.getType()));
-        fields.removeIf(field ->
-            take(unmatched, it -> boxed(it.type()).isAssignableFrom(boxed(field.getType()))));
-        fields.removeIf(field -> take(unmatched, Property::isSettable));
-
-        if (fields.size() == names.size()) {
-            found.addAll(names);
-        } else if (!fields.isEmpty()) {
-            found.add(fields.size() + " of " + names);
+    private void compare(Class<?> type, Bean bean) {
+        List<Property> unlinked = new ArrayList<>(bean.preserved());
+        List<Field> fields = new ArrayList<>(fieldsOf(type));
+        for (BiPredicate<Property, Field> link : LINKS) {
+            fields.removeIf(field -> unlinked.stream().filter(it -> link.test(it, field))
+                .findFirst().map(unlinked::remove).orElse(false));
         }
+
+        fields.stream().filter(field -> !isExcluded(field, type, bean))
+            .forEach(it -> found.add(it.getDeclaringClass().getName() + "." + it.getName()));
     }
 
-    private static boolean take(List<Property> properties, Predicate<Property> condition) {
-        return properties.stream().filter(condition).findFirst().map(properties::remove)
-            .orElse(false);
-    }
-
-    private static Class<?> boxed(Class<?> type) {
-        return MethodType.methodType(type).wrap().returnType();
+    /**
+     * Accepts the accessors that Lombok and IDEs generate, but Jackson does not link: {@code
+     * getXOffset} for {@code xOffset}, {@code getId} for {@code _id}, and {@code isPaid} or {@code
+     * getPaid} for a boolean {@code isPaid}.
+     */
+    private static boolean isNamedAfter(Property property, Field field) {
+        String name = property.javaName().replace("_", "");
+        String fieldName = field.getName().replace("_", "");
+        boolean isFlag = field.getType() == boolean.class || field.getType() == Boolean.class;
+        return fieldName.equalsIgnoreCase(name)
+            || isFlag && fieldName.equalsIgnoreCase("is" + name);
     }
 
     /** Omits the fields that compilers generate. */
@@ -153,14 +136,14 @@ final class DroppedFields {
             .filter(field -> !field.isSynthetic() && !field.getName().contains("$")).toList();
     }
 
-    private static boolean isExcluded(Field field, Shape shape) {
-        JsonIgnoreProperties ignored = shape.bean().getAnnotation(JsonIgnoreProperties.class);
+    private static boolean isExcluded(Field field, Class<?> type, Bean bean) {
+        JsonIgnoreProperties ignored = type.getAnnotation(JsonIgnoreProperties.class);
         return Modifier.isTransient(field.getModifiers())
             || DECLARATIONS.stream().anyMatch(field::isAnnotationPresent)
             || field.getType().isAnnotationPresent(JsonIgnoreType.class)
-            || shape.ignored().contains(field.getName())
+            || bean.ignored().contains(field.getName())
             || ignored != null && List.of(ignored.value()).contains(field.getName())
-            || shape.bean().isAnnotationPresent(JsonIncludeProperties.class);
+            || type.isAnnotationPresent(JsonIncludeProperties.class);
     }
 
     private static Stream<Class<?>> subtypesOf(Class<?> bean) {

@@ -2,7 +2,7 @@ package lockkeeper;
 
 import java.lang.reflect.Type;
 import java.util.Objects;
-import java.util.Set;
+import java.util.function.Consumer;
 import tools.jackson.databind.DeserializationFeature;
 import tools.jackson.databind.JavaType;
 import tools.jackson.databind.ObjectMapper;
@@ -36,11 +36,11 @@ public final class Jackson3Codec implements ResultCodec {
             .without(DeserializationFeature.ACCEPT_FLOAT_AS_INT).readValue(json);
     }
 
-    DroppedFields.Shapes shapes(boolean isReadBack) {
+    Shapes shapes(boolean isReadBack) {
         return Jackson3Shapes.of(mapper, isReadBack);
     }
 
-    Set<Class<?>> classesIn(Object value) {
-        return Jackson3Shapes.classesIn(mapper, value);
+    void forEachObject(Object value, Consumer<Object> action) {
+        Jackson3Shapes.forEachObject(mapper, value, action);
     }
 }

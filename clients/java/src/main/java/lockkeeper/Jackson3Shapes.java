@@ -3,17 +3,8 @@ package lockkeeper;
 import java.io.OutputStream;
 import java.lang.reflect.Type;
 import java.util.ArrayList;
-import java.util.Collection;
-import java.util.HashSet;
-import java.util.LinkedHashSet;
 import java.util.List;
-import java.util.Map;
-import java.util.Objects;
-import java.util.Set;
-import java.util.function.Predicate;
-import lockkeeper.DroppedFields.Property;
-import lockkeeper.DroppedFields.Shape;
-import lockkeeper.DroppedFields.Shapes;
+import java.util.function.Consumer;
 import tools.jackson.core.JacksonException;
 import tools.jackson.core.JsonGenerator;
 import tools.jackson.core.JsonParser;
@@ -36,18 +27,27 @@ import tools.jackson.databind.module.SimpleModule;
 import tools.jackson.databind.ser.bean.BeanSerializerBase;
 import tools.jackson.databind.ser.impl.UnknownSerializer;
 
-/** Describes how a Jackson 3 mapper treats the types of results. See {@link Jackson2Shapes}. */
+/** Queries a Jackson 3 mapper about the types of results. See {@link Jackson2Shapes}. */
 record Jackson3Shapes(SerializationContext writing, DeserializationContext reading,
         boolean isReadBack) implements Shapes {
-    /** Returns the classes of the objects in {@code value}, whatever their declared types. */
-    static Set<Class<?>> classesIn(ObjectMapper mapper, Object value) {
-        Set<Class<?>> classes = new LinkedHashSet<>();
-        try (JsonGenerator generator = mapper.createGenerator(OutputStream.nullOutputStream())) {
-            mapper.writeValue(new ClassRecorder(generator, classes), value);
+    /** Passes the source of each JSON object in {@code value}, or null, to {@code action}. */
+    static void forEachObject(ObjectMapper mapper, Object value, Consumer<Object> action) {
+        try (JsonGenerator discarding = mapper.createGenerator(OutputStream.nullOutputStream())) {
+            mapper.writeValue(new JsonGeneratorDelegate(discarding, false) {
+                @Override
+                public JsonGenerator writeStartObject(Object source) {
+                    action.accept(source);
+                    return super.writeStartObject(source);
+                }
+
+                @Override
+                public JsonGenerator writeStartObject(Object source, int size) {
+                    return writeStartObject(source);
+                }
+            }, value);
         } catch (JacksonException | IllegalStateException consumed) {
             // The caller has serialized the value before, which a stream allows only once.
         }
-        return classes;
     }
 
     /** A mapper reveals its contexts only to visitors and to deserializers. */
@@ -63,105 +63,76 @@ record Jackson3Shapes(SerializationContext writing, DeserializationContext readi
     }
 
     @Override
-    public Shape describe(Type type) {
-        JavaType declared = writing.constructType(type);
-        try {
-            ValueSerializer<?> serializer = writing.findValueSerializer(declared);
-            if (serializer instanceof BeanSerializerBase
-                    || serializer instanceof UnknownSerializer) {
-                return beanShape(declared, serializer);
-            }
-        } catch (DatabindException invalid) {
-            // The mapper reports this error when it meets such a value.
-            return Shape.of(declared.getRawClass(), List.of());
-        }
-
-        JavaType content = declared.getContentType();
-        return Shape.of(declared.getRawClass(), content == null ? List.of() : List.of(content));
+    public Class<?> classOf(Type type) {
+        return writing.constructType(type).getRawClass();
     }
 
     @Override
-    public boolean isUnreadable(Type type) {
-        JavaType element = reading.constructType(type);
-        // A container class can be its own element.
-        Set<JavaType> containers = new HashSet<>();
-        while (element.getContentType() != null && containers.add(element)) {
-            element = element.getContentType();
-        }
+    public Type contentOf(Type type) {
+        return writing.constructType(type).getContentType();
+    }
 
+    @Override
+    public Bean beanOf(Type type) {
+        JavaType declared = writing.constructType(type);
         try {
-            return element.isAbstract()
-                && reading.findRootValueDeserializer(element) instanceof AbstractDeserializer;
+            ValueSerializer<?> serializer = writing.findValueSerializer(declared);
+            if (!(serializer instanceof BeanSerializerBase
+                    || serializer instanceof UnknownSerializer)) {
+                return null;
+            }
+
+            BeanDescription read = reading.introspectBeanDescription(declared);
+            // The description collects its ignored names together with its properties.
+            read.findProperties();
+            return new Bean(propertiesOf(writing.introspectBeanDescription(declared)),
+                isReadBack ? readerOf(read) : null, read.getIgnoredPropertyNames(),
+                partsOf(serializer));
+        } catch (DatabindException invalid) {
+            return null;
+        }
+    }
+
+    @Override
+    public boolean lacksDeserializer(Type type) {
+        JavaType declared = reading.constructType(type);
+        try {
+            return declared.isAbstract()
+                && reading.findRootValueDeserializer(declared) instanceof AbstractDeserializer;
         } catch (DatabindException invalid) {
             return false;
         }
     }
 
-    private Shape beanShape(JavaType type, ValueSerializer<?> serializer) {
-        BeanDescription written = writing.introspectBeanDescription(type);
-        BeanDescription read = reading.introspectBeanDescription(type);
+    private static List<Property> propertiesOf(BeanDescription written) {
+        List<Property> properties = new ArrayList<>();
+        written.findProperties().stream().filter(BeanPropertyDefinition::couldSerialize)
+            .forEach(it -> properties.add(new Property(it.getName(), it.getInternalName(),
+                it.hasField() ? it.getField().getName() : null, it.getRawPrimaryType())));
+        if (written.findAnyGetter() != null) {
+            properties.add(Property.anyGetter(written.findAnyGetter().getName()));
+        }
+        return properties;
+    }
+
+    private Reader readerOf(BeanDescription read) {
+        Object deserializer = reading.findNonContextualValueDeserializer(read.getType());
+        if (!(deserializer instanceof BeanDeserializer bean)
+                || bean.getValueInstantiator().canCreateUsingDelegate()) {
+            return null;
+        }
+
         List<String> settable = read.findProperties().stream()
             .filter(BeanPropertyDefinition::couldDeserialize).map(it -> it.getName()).toList();
-        Predicate<BeanPropertyDefinition> isPreserved =
-            isReadBack ? readerOf(type, settable) : property -> true;
-
-        List<Property> properties = new ArrayList<>();
-        written.findProperties().stream().filter(it -> it.couldSerialize() && isPreserved.test(it))
-            .forEach(it -> properties.add(new Property(it.getInternalName(),
-                it.getRawPrimaryType(), settable.contains(it.getName()))));
-        if (written.findAnyGetter() != null) {
-            properties.add(new Property("", Map.class, true));
-        }
-
-        List<Type> parts = new ArrayList<>();
-        List<Class<?>> classes = new ArrayList<>(List.of(type.getRawClass()));
-        serializer.properties().forEachRemaining(property -> {
-            JavaType part = property.getType();
-            if (property.getAnnotation(JsonSerialize.class) == null) {
-                parts.add(part);
-            } else if (part != null) {
-                classes.add(part.getRawClass());
-                classes.add(Objects.requireNonNullElse(part.getContentType(), part).getRawClass());
-            }
-        });
-        return new Shape(classes, type.getRawClass(), properties, read.getIgnoredPropertyNames(),
-            parts);
+        return new Reader(bean.getValueInstantiator().canInstantiate(), settable,
+            reading.isEnabled(MapperFeature.USE_GETTERS_AS_SETTERS));
     }
 
-    /** Returns a test for the properties that the type's deserializer restores. */
-    private Predicate<BeanPropertyDefinition> readerOf(JavaType type, List<String> settable) {
-        if (!(reading.findNonContextualValueDeserializer(type) instanceof BeanDeserializer bean)
-                || bean.getValueInstantiator().canCreateUsingDelegate()) {
-            return property -> true;
-        }
-
-        boolean fillsGetters = reading.isEnabled(MapperFeature.USE_GETTERS_AS_SETTERS);
-        return property -> bean.getValueInstantiator().canInstantiate()
-            && (settable.contains(property.getName()) || fillsGetters
-                && (Collection.class.isAssignableFrom(property.getRawPrimaryType())
-                    || Map.class.isAssignableFrom(property.getRawPrimaryType())));
-    }
-
-    private static final class ClassRecorder extends JsonGeneratorDelegate {
-        private final Set<Class<?>> classes;
-
-        ClassRecorder(JsonGenerator generator, Set<Class<?>> classes) {
-            super(generator, false);
-            this.classes = classes;
-        }
-
-        @Override
-        public JsonGenerator writeStartObject(Object value) {
-            if (value != null) {
-                classes.add(value.getClass());
-            }
-            return super.writeStartObject(value);
-        }
-
-        @Override
-        public JsonGenerator writeStartObject(Object value, int size) {
-            return writeStartObject(value);
-        }
+    private static List<Part> partsOf(ValueSerializer<?> serializer) {
+        List<Part> parts = new ArrayList<>();
+        serializer.properties().forEachRemaining(it ->
+            parts.add(new Part(it.getType(), it.getAnnotation(JsonSerialize.class) != null)));
+        return parts;
     }
 
     private static final class ContextReader extends ValueDeserializer<DeserializationContext> {

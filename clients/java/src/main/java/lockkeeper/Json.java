@@ -12,12 +12,13 @@ import com.fasterxml.jackson.databind.ObjectWriter;
 import com.fasterxml.jackson.databind.deser.DeserializationProblemHandler;
 import java.io.IOException;
 import java.lang.reflect.Type;
+import java.util.LinkedHashSet;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.Consumer;
 import java.util.function.Supplier;
 import lockkeeper.DroppedFields.Findings;
-import lockkeeper.DroppedFields.Shapes;
 
 /** Encodes the inputs and results of run-once jobs. Jackson is loaded only when they are used. */
 final class Json {
@@ -72,7 +73,7 @@ final class Json {
 
             // The tree comes first, because serializing an iterator consumes it.
             JsonNode tree = mapper().valueToTree(input);
-            Jackson2Shapes.classesIn(mapper(), input).forEach(this::checkInputType);
+            classesIn(input, null).forEach(this::checkInputType);
             return CanonicalJson.digest(tree);
         } catch (IllegalArgumentException error) {
             throw new ConfigException("invalid input: " + error.getMessage());
@@ -112,8 +113,7 @@ final class Json {
             return true;
         }
 
-        Set<Class<?>> others = codec instanceof Jackson3Codec jackson3 ? jackson3.classesIn(result)
-            : Jackson2Shapes.classesIn(mapper(), result);
+        Set<Class<?>> others = classesIn(result, codec);
         others.removeAll(declared.classes());
         others.removeIf(Map.class::isAssignableFrom);
         for (Class<?> other : others) {
@@ -121,6 +121,23 @@ final class Json {
                 it -> DroppedFields.of(it, resultShapes(false))));
         }
         return others.isEmpty() && !declared.hasUntypedPart();
+    }
+
+    /** Returns the classes of the objects in {@code value}. Without a codec, the mapper writes. */
+    private Set<Class<?>> classesIn(Object value, ResultCodec writer) {
+        Set<Class<?>> classes = new LinkedHashSet<>();
+        Consumer<Object> addClass = source -> {
+            if (source != null) {
+                classes.add(source.getClass());
+            }
+        };
+
+        if (writer instanceof Jackson3Codec jackson3) {
+            jackson3.forEachObject(value, addClass);
+        } else {
+            Jackson2Shapes.forEachObject(mapper(), value, addClass);
+        }
+        return classes;
     }
 
     /** The application's own codec is trusted. */
@@ -138,8 +155,8 @@ final class Json {
         if (!findings.dropped().isEmpty()) {
             throw new ConfigException(use + " would omit fields that JSON does not preserve: "
                 + String.join(", ", findings.dropped()) + "; use a record, or getters with setters "
-                + "or a @JsonCreator, or a custom serializer; to omit a field on purpose, mark it "
-                + "transient or @JsonIgnore");
+                + "or a @JsonCreator, or a custom serializer; if a field is omitted on purpose, or "
+                + "accessors with another name preserve it, mark it transient or @JsonIgnore");
         }
     }
 

@@ -107,6 +107,7 @@ class DroppedFieldsTest extends ServerFixture {
 
     static class Bean {
         private boolean isPaid;
+        @JsonIgnore
         private long millis;
 
         public boolean isPaid() {
@@ -188,7 +189,7 @@ class DroppedFieldsTest extends ServerFixture {
         private final Map<String, Object> others = new TreeMap<>();
 
         @JsonAnyGetter
-        Map<String, Object> others() {
+        Map<String, Object> getOthers() {
             return others;
         }
 
@@ -227,22 +228,64 @@ class DroppedFieldsTest extends ServerFixture {
         public transient String password = "shown once";
     }
 
-    /** No field is named after its getter. */
-    static class Prefixed {
-        private final ArrayList<String> theItems = new ArrayList<>();
-        private final boolean isPaid = true;
+    /** Has the accessors that Lombok and IDEs generate, which Jackson does not link to fields. */
+    static class Generated {
+        private Boolean isSent;
+        private int xOffset;
+        private String id;
+        @JsonProperty("name")
+        private String mName;
 
-        public List<String> getItems() {
-            return theItems;
+        public Boolean getSent() {
+            return isSent;
         }
 
-        public Boolean getPaid() {
-            return isPaid;
+        public void setSent(Boolean value) {
+            isSent = value;
+        }
+
+        public int getXOffset() {
+            return xOffset;
+        }
+
+        public void setXOffset(int value) {
+            xOffset = value;
+        }
+
+        public String getID() {
+            return id;
+        }
+
+        public void setID(String value) {
+            id = value;
+        }
+
+        public String getName() {
+            return mName;
+        }
+
+        @Override
+        public String toString() {
+            return isSent + " " + xOffset + " " + id + " " + mName;
         }
     }
 
-    static class Ambiguous extends Prefixed {
-        private boolean hasCents;
+    /** Has a derived property of the dropped field's type. */
+    static class WithDerivedNumber extends Hidden {
+        public long getDoubleId() {
+            return 2L * id;
+        }
+    }
+
+    /** Has a second pair of accessors for another field. */
+    static class WithAlias extends Hidden {
+        public String getReference() {
+            return "" + id;
+        }
+
+        public void setReference(String reference) {
+            id = Integer.parseInt(reference);
+        }
     }
 
     @ParameterizedTest
@@ -318,15 +361,6 @@ class DroppedFieldsTest extends ServerFixture {
         }
     }
 
-    @Test
-    void accessorsNeedNotBeNamedAfterTheirFields() {
-        client.once(name).input(new Prefixed());
-
-        String message = assertThrows(ConfigException.class,
-            () -> client.once(name).input(new Ambiguous())).getMessage();
-        assertTrue(message.matches(".*1 of .*hasCents.*isPaid.*"), message);
-    }
-
     @ParameterizedTest
     @ValueSource(ints = {2, 3})
     void aResultTypeThatLosesAFieldIsRefusedBeforeTheWork(int jackson) throws Exception {
@@ -336,7 +370,8 @@ class DroppedFieldsTest extends ServerFixture {
         try (Lockkeeper own = connect(jackson)) {
             OnceRequest job = own.once(name);
             for (Class<?> type : List.of(Hidden.class, Inheriting.class, WithDerivedGetter.class,
-                    Opaque.class, Order.class, Sealed.class, Method.class, Immutable.class)) {
+                    WithDerivedNumber.class, WithAlias.class, Opaque.class, Order.class,
+                    Sealed.class, Method.class, Immutable.class)) {
                 assertRefused(type, assertThrows(ConfigException.class,
                     () -> job.run(type, lease -> fail("ran")), type.getName()));
             }
@@ -373,7 +408,8 @@ class DroppedFieldsTest extends ServerFixture {
 
     @Test
     void anInputThatLosesAFieldIsRefusedAtAnyDepth() {
-        for (Object value : List.of(new Hidden(), new Inheriting(), new WithDerivedGetter())) {
+        for (Object value : List.of(new Hidden(), new Inheriting(), new WithDerivedGetter(),
+                new WithDerivedNumber(), new WithAlias())) {
             Stream.of(value, List.of(value), Map.of("order", value), new Box<>(value),
                     new Object[] {1, value})
                 .forEach(input -> assertRefused(input,
@@ -417,8 +453,13 @@ class DroppedFieldsTest extends ServerFixture {
         bean.setTime(Instant.ofEpochMilli(7));
         Open open = new Open();
         open.put("colour", "red");
+        Generated generated = new Generated();
+        generated.setSent(true);
+        generated.setXOffset(3);
+        generated.setID("a7");
+        generated.mName = "tea";
 
-        return List.of(bean, open, new Declared(1999), new Money("1999"), new Flat(),
+        return List.of(bean, open, generated, new Declared(1999), new Money("1999"), new Flat(),
             new Standard(UUID.randomUUID(), new BigDecimal("19.99"), Instant.EPOCH, TimeUnit.DAYS,
                 URI.create("urn:a"), List.of()));
     }
