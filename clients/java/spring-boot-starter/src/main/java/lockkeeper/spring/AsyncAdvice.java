@@ -17,6 +17,8 @@ record AsyncAdvice(Instance instance) implements BeanPostProcessor {
 
     @Override
     public Object postProcessAfterInitialization(Object bean, String name) {
+        instance.poolThreads.observe(bean);
+
         if (bean instanceof Advised proxy && !proxy.isFrozen()) {
             for (Advisor advisor : proxy.getAdvisors()) {
                 if (advisor instanceof AsyncAnnotationAdvisor async) {

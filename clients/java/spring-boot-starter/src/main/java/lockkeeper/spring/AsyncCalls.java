@@ -2,7 +2,6 @@ package lockkeeper.spring;
 
 import java.lang.ref.WeakReference;
 import java.lang.reflect.Method;
-import java.time.Duration;
 import java.util.List;
 import java.util.Set;
 import java.util.concurrent.CancellationException;
@@ -24,8 +23,6 @@ import org.springframework.util.ClassUtils;
 final class AsyncCalls {
     /** A future that completes or is cancelled sends no signal, nor does a discarded task. */
     private static final long POLL_MS = 100;
-    /** An executor does not reveal whether a call is queued or lost, so a long wait is logged. */
-    private static final Duration SLOW_START = Duration.ofMinutes(1);
     private static final Log LOG = LogFactory.getLog(RunOnce.class);
 
     private final Instance instance;
@@ -117,7 +114,8 @@ final class AsyncCalls {
     private void warnIfStalled() {
         if (pending.stream().anyMatch(it -> it.thread != null || it.result != null)) {
             progressAt = System.nanoTime();
-        } else if (!hasWarned && System.nanoTime() - progressAt > SLOW_START.toNanos()) {
+        } else if (!hasWarned
+                && System.nanoTime() - progressAt > instance.slowAsyncStart.toNanos()) {
             hasWarned = true;
             LOG.warn("The run of " + frame.run().key() + " is waiting for its @Async call of "
                 + pending.iterator().next().name() + ", which has not started. Its executor is "
@@ -173,7 +171,9 @@ final class AsyncCalls {
                 promise = new WeakReference<>(future);
                 return future;
             } catch (Throwable rejection) {
-                end();
+                synchronized (AsyncCalls.this) {
+                    end();
+                }
                 throw rejection;
             }
         }

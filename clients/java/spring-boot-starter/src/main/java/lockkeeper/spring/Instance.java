@@ -1,5 +1,6 @@
 package lockkeeper.spring;
 
+import java.time.Duration;
 import java.time.Instant;
 import java.util.Map;
 import java.util.Set;
@@ -27,12 +28,15 @@ final class Instance implements ApplicationListener<ContextClosedEvent>, Ordered
     final BatchJobs batch;
     final Transactions transactions;
     final ClusterClock clock = new ClusterClock();
+    final PoolThreads poolThreads = new PoolThreads();
     /** What to do when the shutdown begins. */
     final Set<Runnable> onClose = ConcurrentHashMap.newKeySet();
     /** The runs that are in progress. */
     final Set<JobRun> runs = ConcurrentHashMap.newKeySet();
     /** The latest time that this instance has begun, by key. */
     final Map<String, Instant> ownTimes = new ConcurrentHashMap<>();
+    /** An executor does not reveal whether a call is queued or lost, so a long wait is logged. */
+    volatile Duration slowAsyncStart = Duration.ofMinutes(1);
 
     private final Supplier<Lockkeeper> client;
     private volatile boolean isClosing;

@@ -9,6 +9,7 @@ import java.util.concurrent.Delayed;
 import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.function.BooleanSupplier;
+import java.util.function.Predicate;
 import java.util.function.Supplier;
 import org.aopalliance.intercept.MethodInvocation;
 import org.springframework.scheduling.concurrent.ExecutorConfigurationSupport;
@@ -22,9 +23,9 @@ import org.springframework.util.function.SingletonSupplier;
  * This happens in an application whose only executor is its scheduler.
  */
 final class OwnPool {
-    private record Pool(String threadNames, ThreadPoolExecutor executor) { }
+    private record Pool(Predicate<Thread> isMember, ThreadPoolExecutor executor) { }
 
-    private static final Pool NONE = new Pool("", null);
+    private static final Pool NONE = new Pool(thread -> false, null);
 
     private final Instance instance;
     private final Supplier<Pool> pool;
@@ -32,10 +33,7 @@ final class OwnPool {
 
     OwnPool(Instance instance, Thread thread) {
         this.instance = instance;
-        pool = SingletonSupplier.of(() -> instance.context
-            .getBeansOfType(ExecutorConfigurationSupport.class, false, false).values().stream()
-            .filter(bean -> thread.getName().matches(ExecutorShutdown.threadNamesOf(bean)))
-            .map(OwnPool::poolOf).filter(Objects::nonNull).findFirst().orElse(NONE));
+        pool = SingletonSupplier.of(() -> find(thread));
     }
 
     /** Proceeds to Spring's advice, which does not reveal its executor or its task. */
@@ -63,21 +61,38 @@ final class OwnPool {
         return hasTasks;
     }
 
+    private Pool find(Thread thread) {
+        ThreadPoolExecutor observed = instance.poolThreads.poolOf(thread);
+        if (observed != null) {
+            return new Pool(it -> instance.poolThreads.poolOf(it) == observed, observed);
+        }
+
+        return instance.context
+            .getBeansOfType(ExecutorConfigurationSupport.class, false, false).values().stream()
+            .filter(bean -> threadsOf(bean).test(thread))
+            .map(OwnPool::poolOf).filter(Objects::nonNull).findFirst().orElse(NONE);
+    }
+
     private boolean isOccupied() {
         Pool own = pool.get();
         return own != NONE && own.executor.getCorePoolSize() <= instance.runs.stream()
-            .filter(run -> run.thread.getName().matches(own.threadNames)).count();
+            .filter(run -> own.isMember.test(run.thread)).count();
     }
 
     private static boolean isDue(Runnable task) {
         return !(task instanceof Delayed delayed) || delayed.getDelay(TimeUnit.NANOSECONDS) <= 0;
     }
 
-    private static Pool poolOf(ExecutorConfigurationSupport bean) {
+    private static Predicate<Thread> threadsOf(ExecutorConfigurationSupport bean) {
         String names = ExecutorShutdown.threadNamesOf(bean);
+        return thread -> thread.getName().matches(names);
+    }
+
+    private static Pool poolOf(ExecutorConfigurationSupport bean) {
         return switch (bean) {
-            case ThreadPoolTaskExecutor it -> new Pool(names, it.getThreadPoolExecutor());
-            case ThreadPoolTaskScheduler it -> new Pool(names, it.getScheduledThreadPoolExecutor());
+            case ThreadPoolTaskExecutor it -> new Pool(threadsOf(it), it.getThreadPoolExecutor());
+            case ThreadPoolTaskScheduler it ->
+                new Pool(threadsOf(it), it.getScheduledThreadPoolExecutor());
             default -> null;
         };
     }

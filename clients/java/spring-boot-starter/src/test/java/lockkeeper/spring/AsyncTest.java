@@ -6,12 +6,20 @@ import static org.junit.jupiter.api.Assertions.assertInstanceOf;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import ch.qos.logback.classic.Level;
+import ch.qos.logback.classic.Logger;
+import ch.qos.logback.classic.spi.ILoggingEvent;
+import ch.qos.logback.core.AppenderBase;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Executor;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.RejectedExecutionException;
@@ -22,12 +30,14 @@ import lockkeeper.WorkInterruptedException;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
+import org.slf4j.LoggerFactory;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.core.task.AsyncTaskExecutor;
 import org.springframework.scheduling.annotation.Async;
 import org.springframework.scheduling.annotation.EnableAsync;
 import org.springframework.scheduling.annotation.Scheduled;
+import org.springframework.scheduling.concurrent.ConcurrentTaskExecutor;
 import org.springframework.scheduling.concurrent.ThreadPoolTaskExecutor;
 import org.springframework.scheduling.concurrent.ThreadPoolTaskScheduler;
 import org.springframework.transaction.annotation.Transactional;
@@ -91,6 +101,21 @@ class AsyncTest extends Applications {
         }
     }
 
+    static class JdkPool {
+        @Bean
+        ExecutorService taskExecutor() {
+            return Executors.newFixedThreadPool(1);
+        }
+    }
+
+    static class AdaptedJdkPool {
+        @Bean
+        ConcurrentTaskExecutor taskExecutor() {
+            return new ConcurrentTaskExecutor(
+                Executors.newScheduledThreadPool(1, Thread.ofPlatform().daemon().factory()));
+        }
+    }
+
     static class Discarding {
         @Bean
         ThreadPoolTaskExecutor taskExecutor() {
@@ -149,7 +174,7 @@ class AsyncTest extends Applications {
     }
 
     @ParameterizedTest
-    @ValueSource(classes = {Pool.class, OnlyScheduler.class})
+    @ValueSource(classes = {Pool.class, OnlyScheduler.class, JdkPool.class, AdaptedJdkPool.class})
     void aRunThatOccupiesItsExecutorDoesNotWaitForItself(Class<?> executor) throws Exception {
         startWith(executor);
         events.work = () -> {
@@ -157,7 +182,9 @@ class AsyncTest extends Applications {
             return send(() -> send(() -> events.all.add("second")));
         };
 
-        instance.getBean("taskExecutor", AsyncTaskExecutor.class).submit(this::callJob).get();
+        var run = new FutureTask<>(this::callJob);
+        instance.getBean("taskExecutor", Executor.class).execute(run);
+        run.get();
 
         assertEquals(List.of("commit, held: true", "first", "second"), events.all);
         assertEquals(OnceRecord.State.COMPLETED, outcome());
@@ -222,6 +249,40 @@ class AsyncTest extends Applications {
         assertTrue(failureOf(run).getMessage().contains("did not run"));
         gate.complete(null);
         assertEquals(OnceRecord.State.FAILED, outcome());
+    }
+
+    @ParameterizedTest
+    @ValueSource(classes = {Pool.class, Discarding.class})
+    void aRunWarnsOfACallThatDoesNotStart(Class<?> executor) throws Exception {
+        startWith(executor);
+        instance.getBean(Instance.class).slowAsyncStart = Duration.ZERO;
+        var warning = new CompletableFuture<String>();
+        var appender = new AppenderBase<ILoggingEvent>() {
+            @Override
+            protected void append(ILoggingEvent event) {
+                warning.complete(event.getFormattedMessage());
+            }
+        };
+        appender.start();
+        Logger logger = (Logger) LoggerFactory.getLogger(RunOnce.class);
+        logger.setLevel(Level.WARN);
+        logger.addAppender(appender);
+
+        try {
+            send(gate::get);
+            var kept = new CompletableFuture<Future<?>>();
+            Future<?> run = run(() -> kept.complete(call("future")));
+
+            assertTrue(warning.get().matches("The run of nightly .*Mailer.query, which has not "
+                + "started.*more threads.*"), warning.get());
+            assertFalse(run.isDone());
+            kept.get().cancel(false);
+            run.get();
+        } finally {
+            gate.complete(null);
+            logger.detachAppender(appender);
+            logger.setLevel(null);
+        }
     }
 
     @ParameterizedTest
