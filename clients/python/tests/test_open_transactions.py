@@ -246,23 +246,45 @@ def test_session_argument_is_observed_in_another_thread(
 
 
 @on_postgres
-def test_commit_in_a_test_fixture_completes_the_job(
-    app: Flask, client: lockkeeper.Client, name: str
+@pytest.mark.parametrize("binding", ["bind", "binds", "db.engines"])
+def test_job_in_a_test_fixture_needs_the_mode_that_the_error_names(
+    app: Flask, client: lockkeeper.Client, name: str, binding: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with db.engine.connect() as connection, connection.begin():
-        session = orm.Session(connection, join_transaction_mode="create_savepoint")
-        with expecting(True, client, name):
-            run_job("decorator", client, name, lambda: [it(session) for it in (add, commit, read)])
+    def run_in_fixture(key: str, **options: Any) -> None:
+        with db.engine.connect() as connection, connection.begin(), monkeypatch.context() as patch:
+            if binding == "db.engines":
+                patch.setitem(db.engines, None, connection)
+                session = db.session.session_factory(**options)
+            elif binding == "binds":
+                session = orm.Session(binds={Order: connection}, **options)
+            else:
+                session = orm.Session(connection, **options)
+
+            with session:
+                run_job("decorator", client, key, lambda: [it(session) for it in steps])
+            connection.rollback()
+
+    steps = (add, commit, read)
+    with pytest.raises(lockkeeper.TransactionWarning, match=r"Engine.*create_savepoint"):
+        run_in_fixture(f"{name}/default")
+    with expecting(True, client, name):
+        run_in_fixture(name, join_transaction_mode="create_savepoint")
 
 
 @on_postgres
-def test_commit_inside_the_transaction_of_a_connection_names_the_remedies(
+def test_textual_read_after_the_callers_write_names_remedies_that_work(
     app: Flask, client: lockkeeper.Client, name: str
 ) -> None:
-    with db.engine.connect() as connection, connection.begin():
-        session = orm.Session(connection)
-        with pytest.raises(lockkeeper.TransactionWarning, match=r"Engine.*create_savepoint"):
-            run_job("decorator", client, name, lambda: [it(session) for it in (add, commit)])
+    add(db.session)
+    db.session.flush()
+    query = text("SELECT * FROM orders")
+
+    with pytest.raises(lockkeeper.TransactionWarning, match=r"select\(\).*warn_in_transaction"):
+        client.once(f"{name}/text").run(lambda _: query(db.session))
+    with expecting(True, client, key := f"{name}/select"):
+        client.once(key).run(lambda _: read(db.session))
+    with expecting(True, client, key := f"{name}/option"):
+        client.once(key, warn_in_transaction=False).run(lambda _: query(db.session))
 
 
 # What a job does in a second session, and whether it leaves a write open.
@@ -316,6 +338,29 @@ def test_option_allows_an_uncommitted_write(
         lockkeeper.once(name, **options)(lambda: change(db.session))()
     with expecting(True, client, f"{name}/async"):
         asyncio.run(lockkeeper.once(f"{name}/async", **options)(coroutine)())
+
+
+@on_postgres
+@pytest.mark.parametrize("is_checked", [False, True])
+@in_event_loop
+async def test_asyncio_client_accepts_the_option_in_every_form(
+    app: Flask, server: Server, client: lockkeeper.Client, name: str, is_checked: bool
+) -> None:
+    async with aio.connect(server.url) as requests:
+        for form in ("run", "begin", "again"):
+            key = f"{name}/{form}"
+            if form == "again":
+                client.once(key).begin().failed()
+            request = requests.once(key, warn_in_transaction=is_checked)
+
+            with expecting(not is_checked, client, key):
+                if form == "run":
+                    await request.run(lambda _: change(db.session))
+                    continue
+                begun = await request.begin()
+                async with await begun.again() if form == "again" else begun as attempt:
+                    change(db.session)
+                    await attempt.done()
 
 
 @on_postgres

@@ -187,8 +187,9 @@ def once[F: Callable[..., Any]](
 
         def run(kind: Any, work: Callable[[Any], object], args: Any, kwargs: Any) -> Any:
             name = key_of(*args, **kwargs)
-            request = view(kind, job.client).once(name, **job.request(args, kwargs))
-            request._warns = warn_in_transaction
+            request = view(kind, job.client).once(
+                name, warn_in_transaction=warn_in_transaction, **job.request(args, kwargs)
+            )
             callbacks = {it: job.callback(it, args, kwargs) for it in ("resolve", "on_replay")}
             return request.run(work, result_type=job.result_type, **callbacks)
 

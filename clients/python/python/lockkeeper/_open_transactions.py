@@ -99,8 +99,10 @@ def stands_for_session(value: object) -> bool:
     )
 
 
-def uncommitted_session_error(call: str, *, has_joined: bool) -> TransactionWarning:
+def uncommitted_session_error(call: str, *, has_joined: bool, is_text: bool) -> TransactionWarning:
     advice = f"commit() before the work returns, or {_session_advice(call)}"
+    if is_text:
+        advice = f"select() for reads (SQL text can count as a write), {advice}"
     if has_joined:
         advice = (
             "a session that is bound to the Engine, because a session does not commit a "

@@ -97,7 +97,8 @@ class SessionWrites:
     def check(self, call: str) -> None:
         """Raises if a transaction in which the work wrote is open. `call` is the API to suggest."""
         if self.is_running and (self._has_unobserved_transaction() or self.open_transactions()):
-            raise uncommitted_session_error(call, has_joined=self._has_joined)
+            is_text = any(not it.is_certain for it in self._open_writes().values())
+            raise uncommitted_session_error(call, has_joined=self._has_joined, is_text=is_text)
 
     def open_transactions(self, session: Any = None, connections: Container[Any] = ()) -> list[Any]:
         """Returns the transactions with writes of the work, except in the given places."""
@@ -137,14 +138,12 @@ class SessionWrites:
 
         self._sessions.pop(session, None)
         self._inherited.pop(session, None)
+
+        binds = _binds_of(session) if self._open_writes() else []
         # In this mode, a test fixture wraps the session in a transaction that never commits.
         if getattr(session, "join_transaction_mode", None) == "create_savepoint":
-            with contextlib.suppress(sys.modules["sqlalchemy.exc"].UnboundExecutionError):
-                bind = session.get_bind()
-                self._writes = {
-                    k: it for k, it in self._writes.items() if it.connection is not bind
-                }
-        elif any(it.connection is session.bind for it in self._open_writes().values()):
+            self._writes = {k: it for k, it in self._writes.items() if it.connection not in binds}
+        elif any(it.connection in binds for it in self._open_writes().values()):
             self._has_joined = True
 
     def on_write(self, connection: Any, transaction: Any, *, is_certain: bool) -> None:
@@ -222,6 +221,16 @@ def _sessions_of_objects(values: list[object]) -> list[Any]:
     # Inspecting the class evaluates no lazy object.
     mapped = (it for it in values if isinstance(inspect(type(it), raiseerr=False), mapper))
     return [session for it in mapped if (session := inspect(it).session) is not None]
+
+
+def _binds_of(session: Any) -> list[Any]:
+    """Returns the engines and connections to which a session is bound."""
+    binds = [session.bind, *getattr(session, "binds", {}).values()]
+    # Flask-SQLAlchemy's session ignores those attributes, and uses the engines of its extension.
+    # An override can require a mapper or an application context.
+    with contextlib.suppress(Exception):
+        binds.append(session.get_bind())
+    return binds
 
 
 def _changes_of(session: Any) -> Changes:

@@ -94,13 +94,14 @@ class Client(BaseClient):
         max_hold: Duration | None = None,
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
+        warn_in_transaction: bool = True,
     ) -> OnceRequest:
         """Creates a request to run a job once. See `lockkeeper.Client.once`."""
         options = once_options(
             key, input, every, keep, schedule, tz, start_delay, self_repairing, change_schedule,
             force, repeat_interrupted, timeout, purpose, max_hold,
         )  # fmt: skip
-        return OnceRequest(self, options, on_wait)
+        return OnceRequest(self, options, on_wait, warn_in_transaction)
 
     @inspect.markcoroutinefunction
     def close(self, *, drain: Duration | None = None) -> Coroutine[Any, Any, bool]:

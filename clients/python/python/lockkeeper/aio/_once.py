@@ -129,9 +129,13 @@ class Attempt(Lease, BaseAttempt):
 class Interrupted(BaseInterrupted):
     """An earlier run whose outcome is unknown. It holds the key's lock until it is resolved."""
 
+    _checks_transactions = True
+
     async def again(self) -> Attempt:
         """Records that the earlier attempts had no effect, and starts a new attempt."""
-        return Attempt(await wait(self._hold.again()))
+        attempt = Attempt(await wait(self._hold.again()))
+        attempt._checks_transactions = self._checks_transactions
+        return attempt
 
     async def done(self, result: object = None) -> Any:
         """Records that the run did complete. Returns the result as later callers will see it."""
@@ -159,20 +163,19 @@ Resolver = Callable[[Interrupted], Awaitable[Resolution] | Resolution]
 class OnceRequest:
     """A request to run a job once. Call `run` or `begin` to send it."""
 
-    # The decorator's `warn_in_transaction`.
-    _warns = True
-
     def __init__(
         self,
         client: BaseClient,
         options: dict[str, Any],
         on_wait: Callable[[QueuePosition], object] | None,
+        warn_in_transaction: bool = True,
     ) -> None:
         if on_wait is not None:
             check_callback("on_wait", on_wait, allow_async=True)
         self._client = client
         self._options = options
         self._on_wait = on_wait
+        self._warns = warn_in_transaction
 
     @overload
     async def run[T](
@@ -227,7 +230,7 @@ class OnceRequest:
             elif self._options["every"] is not None:
                 check_interval_replay(self._options["key"])
             return convert(begun.result)
-        begun._is_unscoped, begun._checks_transactions = False, self._warns
+        begun._is_unscoped = False
         async with begun as attempt:
             attempt.check()
             # The job may be part of the cleanup after an earlier cancellation.
@@ -253,7 +256,9 @@ class OnceRequest:
             begun = await wait(call, on_wait)
             if isinstance(begun, _native.Hold):
                 self._client._check_outer_locks(session, begun, current_user())
-                return Interrupted(begun) if begun.interrupted else Attempt(begun)
+                run = Interrupted(begun) if begun.interrupted else Attempt(begun)
+                run._checks_transactions = self._warns
+                return run
             return done_of(self._options["key"], begun)
         except BaseException as error:
             if (cleanup := self._client._withdraw(call, error)) is not None:
