@@ -92,6 +92,33 @@ func TestScheduledJobReceivesItsTime(t *testing.T) {
 	equal(t, once(t, client, "a", 2, schedule), 1)
 }
 
+func TestLateCallNearerToTheNextTimeIsRefused(t *testing.T) {
+	_, client := start(t, longTTL)
+	for _, call := range []struct {
+		late, delay time.Duration
+		isRefused   bool
+	}{
+		{late: 11}, {late: 13, isRefused: true}, {late: 23, delay: 22, isRefused: true},
+		{late: 23, delay: 23},
+	} {
+		due := time.Now().UTC().Add(-call.late * time.Hour)
+		schedule := lk.Schedule(fmt.Sprintf("%d %d * * *", due.Minute(), due.Hour()), "UTC")
+		key, delay := fmt.Sprint(int(call.late), "/", int(call.delay)), call.delay*time.Hour
+
+		// The first call would run, and the second would replay.
+		for range 2 {
+			_, err := lk.Once(ctx, client, key, returns(1, nil), schedule, lk.StartDelay(delay))
+			if call.isRefused {
+				is(t, err, lk.ErrLateCall)
+				equal(t, strings.Contains(err.Error(), "once retry"), true)
+			} else {
+				is(t, err, nil)
+			}
+			equal(t, once(t, client, key, 1, schedule, lk.StartDelay(23*time.Hour)), 1)
+		}
+	}
+}
+
 func TestSelfRepairIsStored(t *testing.T) {
 	server, client := start(t, longTTL)
 	monthly, delay := lk.Schedule("0 3 L * *", "UTC"), lk.StartDelay(31*24*time.Hour)

@@ -55,6 +55,15 @@ func (r *relay) redirect(url string) {
 	r.to, r.open = address(url), nil
 }
 
+// urlOf returns a URL with the address of each letter.
+func urlOf(servers string, addresses map[rune]string) string {
+	var list []string
+	for _, server := range servers {
+		list = append(list, addresses[server])
+	}
+	return "lockkeeper://" + strings.Join(list, ",")
+}
+
 func TestNewClientUsesTheMajorityAndRefusesATie(t *testing.T) {
 	own, holder := start(t, longTTL)
 	lock(t, holder, "held")
@@ -72,11 +81,7 @@ func TestNewClientUsesTheMajorityAndRefusesATie(t *testing.T) {
 	} {
 		t.Run(servers, func(t *testing.T) {
 			t.Parallel()
-			var list []string
-			for _, server := range servers {
-				list = append(list, addresses[server])
-			}
-			client := connect(t, "lockkeeper://"+strings.Join(list, ","))
+			client := connect(t, urlOf(servers, addresses))
 			is(t, errOf(lk.Once(ctx, client, "held", returns(1, nil), lk.Wait(0))), want)
 			is(t, errOf(client.TryLock(ctx, "held")), want)
 		})
@@ -86,15 +91,25 @@ func TestNewClientUsesTheMajorityAndRefusesATie(t *testing.T) {
 func TestNewClientRefusesASingleServerWhileMostAddressesAreSilent(t *testing.T) {
 	server, rival := start(t, longTTL)
 	lock(t, rival, "held")
-	second, third := startRelay(t, ""), startRelay(t, "")
-	url := server.URL + "," + second.address + "," + third.address
+	addresses := map[rune]string{
+		'a': address(server.URL), 'b': startRelay(t, server.URL).address,
+		'd': startRelay(t, "").address, 'e': startRelay(t, "").address,
+		'f': startRelay(t, "").address,
+	}
 
-	_, err := connect(t, url, lk.ConnectTimeout(2*time.Second)).TryLock(ctx, "free")
-	is(t, err, lk.ErrUnreachable)
-	equal(t, strings.Contains(err.Error(), "single-server cluster"), true)
+	for servers, want := range map[string]error{
+		"ade": lk.ErrUnreachable, "dea": lk.ErrUnreachable, "adebf": lk.ErrUnreachable,
+		"abd": lk.ErrBusy, "adbe": lk.ErrBusy,
+	} {
+		t.Run(servers, func(t *testing.T) {
+			t.Parallel()
+			client := connect(t, urlOf(servers, addresses), lk.ConnectTimeout(2*time.Second))
 
-	second.redirect(server.URL)
-	is(t, errOf(connect(t, url).TryLock(ctx, "held")), lk.ErrBusy)
+			_, err := client.TryLock(ctx, "held")
+			is(t, err, want)
+			equal(t, strings.Contains(err.Error(), "single-server cluster"), want != lk.ErrBusy)
+		})
+	}
 }
 
 func TestRunningClientKeepsItsClusterUntilTheURLLeadsOnlyToAnother(t *testing.T) {

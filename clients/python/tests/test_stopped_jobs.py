@@ -67,9 +67,13 @@ WATCHES: dict[str, Callable[[lockkeeper.Attempt], object]] = {
     "events": lambda it: lockkeeper.Event.REVOKED in it.events(),
     "listener": listen_for_revocation,
 }
+ASYNC_WATCHES: dict[str, Callable[[aio.Attempt], Awaitable[object]]] = {
+    "async wait": lambda it: it.wait_revoked(),
+    "async events": lambda it: anext(it.events()),
+}
 
 
-@pytest.mark.parametrize("watch", [*WATCHES, "no revocation"])
+@pytest.mark.parametrize("watch", [*WATCHES, *ASYNC_WATCHES, "no revocation"])
 def test_revocation_stops_a_job_while_its_client_closes(
     server: Server,
     client: lockkeeper.Client,
@@ -78,40 +82,29 @@ def test_revocation_stops_a_job_while_its_client_closes(
     pool: Executor,
     watch: str,
 ) -> None:
-    def work(attempt: lockkeeper.Attempt) -> str:
-        pool.submit(client.close)
-        until(lambda: attempt._hold.closing)
-        if watch in WATCHES:
-            pool.submit(server.revoke, attempt)
-            WATCHES[watch](attempt)
-        return "sent"
+    is_revoked = watch != "no revocation"
 
-    with expecting_stop(watch in WATCHES):
-        client.once(name).run(work)
-    assert outcome(other, name) == ("interrupted" if watch in WATCHES else "sent")
-
-
-@pytest.mark.parametrize("watch", ["wait", "events"])
-@in_event_loop
-async def test_revocation_stops_a_coroutine_while_its_client_closes(
-    server: Server,
-    client: lockkeeper.Client,
-    other: lockkeeper.Client,
-    name: str,
-    pool: Executor,
-    watch: str,
-) -> None:
-    @lockkeeper.once(name, client=client)
-    async def job() -> None:
+    def work() -> str:
         attempt = lockkeeper.current_attempt()
         pool.submit(client.close)
         until(lambda: attempt._hold.closing)
-        pool.submit(server.revoke, attempt)
-        await (attempt.wait_revoked() if watch == "wait" else anext(attempt.events()))
+        if is_revoked:
+            pool.submit(server.revoke, attempt)
+        if watch in WATCHES:
+            WATCHES[watch](attempt)
+        return "sent"
 
-    with expecting_stop(True):
-        await job()
-    assert outcome(other, name) == "interrupted"
+    async def coroutine() -> None:
+        work()
+        await ASYNC_WATCHES[watch](lockkeeper.current_attempt())
+
+    once = lockkeeper.once(name, client=client)
+    with expecting_stop(is_revoked):
+        if watch in ASYNC_WATCHES:
+            asyncio.run(once(coroutine)())
+        else:
+            once(work)()
+    assert outcome(other, name) == ("interrupted" if is_revoked else "sent")
 
 
 def test_work_does_not_start_after_a_stop(client: lockkeeper.Client, name: str) -> None:

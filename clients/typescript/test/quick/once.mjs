@@ -119,6 +119,25 @@ describe("jobs", { concurrency: true }, () => {
     assert.notDeepEqual(warnings, []);
   });
 
+  it("refuse a late call that is nearer to the next scheduled time", async () => {
+    const HOUR = 3_600_000;
+    const calls = [[11, 0, false], [13, 0, true], [23, 22, true], [23, 23, false]];
+    for (const [late, delay, isRefused] of calls) {
+      const due = new Date(Date.now() - late * HOUR);
+      const daily = { cron: `${due.getUTCMinutes()} ${due.getUTCHours()} * * *`, timeZone: "UTC" };
+      const call = (hours, work) => client.once(`late/${late}/${delay}`, {
+        schedule: { ...daily, startDelayMs: hours * HOUR },
+      }, work);
+      const check = async (result) => isRefused
+        ? assert.rejects(result, { code: "LK-LATE-CALL", message: /UTC.*once retry/ })
+        : assert.equal(await result, 1);
+
+      await check(call(delay, isRefused ? mustNotRun : () => 1));
+      assert.equal(await call(23, () => 1), 1);
+      await check(call(delay, mustNotRun));
+    }
+  });
+
   it("declare that a later run repairs earlier times", async () => {
     const startDelayMs = 31 * 86_400_000;
     const schedule = { cron: "30 0 3 L * *", timeZone: "UTC", startDelayMs, selfRepairing: true };

@@ -37,7 +37,7 @@ async function startRelay(t, server) {
 async function connectTo(t, letters, options) {
   const servers = { a: own, b: own, c: own, F: foreign };
   const relays = await Promise.all([...letters].map((letter) => startRelay(t, servers[letter])));
-  relays[letters.indexOf("d")]?.close();
+  relays.filter((_, index) => letters[index] === "d").forEach((relay) => relay.close());
   const client = connect(joinUrls(...relays.map(({ url }) => url)), options);
   t.after(() => client.close());
   return { client, relays };
@@ -49,7 +49,7 @@ describe("a client without TLS", { concurrency: true }, () => {
     await Promise.all([own.stop(), foreign.stop()]);
   });
 
-  for (const servers of ["abc", "Fab", "abF", "sab", "as", "da", "Fsabc"]) {
+  for (const servers of ["abc", "Fab", "abF", "sab", "as", "da", "Fsabc", "adbd"]) {
     it(`uses the majority of ${servers}`, async (t) => {
       const { client } = await connectTo(t, servers);
       assert.equal(await client.tryAcquire("held"), undefined);
@@ -64,12 +64,13 @@ describe("a client without TLS", { concurrency: true }, () => {
     });
   }
 
-  it("refuses a single server while most addresses are silent", async (t) => {
-    const { client, relays } = await connectTo(t, "Fss", { connectTimeoutMs: 3_000 });
-    relays.slice(1).forEach((relay) => relay.close());
-    const error = { code: "LK-UNREACHABLE", message: /single-server cluster/ };
-    await assert.rejects(client.tryAcquire("held"), error);
-  });
+  for (const servers of ["Fdd", "dda", "addbd"]) {
+    it(`refuses a single server while most addresses of ${servers} are silent`, async (t) => {
+      const { client } = await connectTo(t, servers, { connectTimeoutMs: 3_000 });
+      const error = { code: "LK-UNREACHABLE", message: /single-server cluster/ };
+      await assert.rejects(client.tryAcquire("held"), error);
+    });
+  }
 
   it("keeps its cluster until the URL leads only to another", async (t) => {
     const { client, relays } = await connectTo(t, "abc");
