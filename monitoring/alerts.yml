@@ -352,6 +352,7 @@ groups:
             Run `lockkeeper explain KEY`, and check the scheduler that starts the job. If the job is
             no longer needed, delete its record with `lockkeeper once forget`. After a restore, the
             job may have run without a record, so check its own logs before you repeat it.
+            This alert also names a job that cannot run, because its last run is in the future.
 
       - alert: LockkeeperRunTooLong
         expr: |

@@ -27,7 +27,15 @@ RULES = MONITORING / "alerts.yml"
 DASHBOARD = json.loads((MONITORING / "grafana.json").read_text())
 PROMETHEUS = "127.0.0.1:9090"
 ADDRESSES = {server: f"127.0.0.1:700{server}" for server in (1, 2, 3)}
-VARIABLES = {"$job": "locks", "$class": ".*", "$__rate_interval": "1m", "$__interval": "5s"}
+VARIABLES = {
+    "$job": "locks",
+    "$class": ".*",
+    "$key": ".*",
+    "$__rate_interval": "1m",
+    "$__interval": "5s",
+}
+FAILING_JOBS = ("failing/interval", "failing/schedule")
+NIGHTLY = "reports/nightly"
 
 totals = Counter()
 processes = []
@@ -61,6 +69,10 @@ def run(*command: str, status: int = 0) -> None:
     result = subprocess.run(command, capture_output=True, text=True, timeout=60)
     output = result.stdout + result.stderr
     assert result.returncode == status, f"{command} exited with {result.returncode}: {output}"
+
+
+def succeeds(*command: str) -> bool:
+    return subprocess.run(command, capture_output=True, timeout=60).returncode == 0
 
 
 def start(log: str, *command: str) -> subprocess.Popen:
@@ -101,13 +113,31 @@ def active_alerts() -> set[str]:
     return {it["labels"]["alertname"].removeprefix("Lockkeeper") for it in api("alerts")["alerts"]}
 
 
-def wait_for_alert(name: str, seconds: int = 30) -> dict:
-    """Waits until an alert is pending or firing, and returns its labels."""
-    wait_for(name, lambda: name in active_alerts(), seconds)
-    (alert,) = next(rule for rule in rules() if rule["name"] == f"Lockkeeper{name}")["alerts"]
-    for text in alert["annotations"].values():
+def alerts_of(name: str, **labels: str) -> list[dict]:
+    """Returns the pending and firing alerts that have this name and these labels."""
+    wanted = (labels | {"alertname": f"Lockkeeper{name}"}).items()
+    return [alert for alert in api("alerts")["alerts"] if wanted <= alert["labels"].items()]
+
+
+def wait_for_alert(name: str, seconds: int = 30, **labels: str) -> dict:
+    """Waits until exactly one such alert is pending or firing, and returns it."""
+    wait_for(f"{name} {labels}", lambda: alerts_of(name, **labels), seconds)
+    alerts = alerts_of(name, **labels)
+    assert len(alerts) == 1, alerts
+    for text in alerts[0]["annotations"].values():
         assert not re.search(r"<error|<no value>|{{", text), text
-    return alert["labels"]
+    return alerts[0]
+
+
+def assert_uninterrupted(alert: dict) -> None:
+    """Asserts that an alert is still active. An interruption would have changed `activeAt`."""
+    now = [it["activeAt"] for it in api("alerts")["alerts"] if it["labels"] == alert["labels"]]
+    assert now == [alert["activeAt"]], f"{alert['labels']}: {alert['activeAt']} became {now}"
+
+
+def wait_for_evaluation() -> None:
+    """Waits until the rules have seen a new scrape. Servers cache problems for up to 5 s."""
+    wait_for_query(f"min(timestamp(up)) > {time.time() + 7}")
 
 
 def substitute(expression: str) -> str:
@@ -121,12 +151,18 @@ def assert_metrics_exist(expression: str) -> None:
 
 
 def start_server(server: int) -> None:
+    Path(f"data-{server}").mkdir(exist_ok=True)
     cluster = ",".join(f"{peer}=127.0.0.1:710{peer}" for peer in ADDRESSES)
     options = (
         f"--id {server} --data-dir data-{server} --cluster {cluster} --listen {ADDRESSES[server]} "
         f"--listen-peer 127.0.0.1:710{server} --zookeeper 127.0.0.1:720{server} --etcd --insecure"
     )
     servers[server] = start(f"server-{server}", PROGRAM, "server", *options.split())
+
+
+def start_prometheus(config: str) -> subprocess.Popen:
+    options = f"--config.file={config} --storage.tsdb.path={config}.tsdb"
+    return start("prometheus", "prometheus", *options.split(), f"--web.listen-address={PROMETHEUS}")
 
 
 def start_cluster() -> None:
@@ -140,8 +176,7 @@ def start_cluster() -> None:
         "scrape_configs": [{"job_name": "locks", "static_configs": targets}],
     }
     Path("prometheus.yml").write_text(json.dumps(config))
-    options = "--config.file=prometheus.yml --storage.tsdb.path=tsdb"
-    start("prometheus", "prometheus", *options.split(), f"--web.listen-address={PROMETHEUS}")
+    start_prometheus("prometheus.yml")
     wait_for_query("sum(lockkeeper_ready) == 3", 60)
 
 
@@ -170,15 +205,96 @@ def check_rule_cases() -> None:
             run("promtool", "test", "rules", "case.yml")
 
 
+def check_documented_scrape() -> None:
+    """Scrapes a server that has TLS, with the commands and the configuration in the manual."""
+    page = (MONITORING.parent / "docs/operations/monitoring.md").read_text()
+    section = page[page.index("## Prometheus") :]
+    commands, config = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)[:2]
+    config = re.sub(r"targets: \[.*\]", "targets: ['127.0.0.1:7004']", config)
+    Path("documented.yml").write_text(config.replace("15s", "1s"))
+    Path("alerts.yml").symlink_to(RULES)
+
+    Path("secure").mkdir()
+    run(PROGRAM, "cert", "new", "cluster.pem")
+    options = "--data-dir secure --tls cluster.pem --listen 127.0.0.1:7004"
+    own = [start("secure", PROGRAM, "server", *options.split())]
+    os.environ["LOCKKEEPER_URL"] = f"unix:{Path.cwd()}/secure/admin.sock"
+
+    with check("the documented configuration scrapes only the jobs that the token may read"):
+        wait_for("the server", lambda: succeeds(PROGRAM, "health"))
+        run("sh", "-ec", f'lockkeeper() {{ "$0" "$@"; }}\n{commands}', PROGRAM)
+        for key in (NIGHTLY, "payroll/monthly"):
+            run(PROGRAM, "once", key, "--every", "1d", "--", "true")
+        own.append(start_prometheus("documented.yml"))
+        wait_for_query("lockkeeper_job_last_success_timestamp_seconds", 60)
+        assert api("label/key/values") == [NIGHTLY], api("label/key/values")
+    with check("a denied client raises AccessRefused"):
+        assert not active_alerts(), active_alerts()
+        url = f"lockkeeper://{Path('lockkeeper.token').read_text().strip()}@127.0.0.1:7004"
+        run(PROGRAM, "once", "denied", "--url", url, "--every", "1d", "--", "true", status=77)
+        wait_for_alert("AccessRefused")
+
+    for process in own:
+        kill(process)
+
+
 def check_healthy_cluster() -> None:
     with check("no alert is pending on a healthy cluster"):
         for workload in ("uncontended", "contended"):
             options = "--workers 4 --sessions 2 --duration 2s --warm-up 0s --ttl 2s"
             run(PROGRAM, "bench", workload, *options.split())
         run(PROGRAM, "once", "jobs/succeeds", "--keep=1d", "--", "true")
-        # Problems are cached for 5 s, so the rules must see a scrape that is later than that.
-        wait_for_query(f"min(timestamp(lockkeeper_ready)) > {time.time() + 7}")
+        run(PROGRAM, "cluster", "snapshot", "backup")
+        wait_for_query("time() - max(lockkeeper_last_backup_timestamp_seconds) < 60")
+        wait_for_evaluation()
         assert not active_alerts(), active_alerts()
+
+
+def repeat_job(key: str, timing: tuple[str, ...], script: str) -> None:
+    """Calls a recurring job continually, so that each run starts when it is due."""
+    call = (PROGRAM, "once", key, *timing, "--", "sh", "-c", script)
+    start("jobs", "sh", "-c", 'while :; do "$@"; sleep 1; done', "sh", *call)
+
+
+def check_job_faults() -> list[dict]:
+    """Returns the alerts of the jobs that are never repaired."""
+    # The shortest schedule is one minute, and its first time is now.
+    minutely = ("--schedule", f"{time.gmtime().tm_sec} * * * * *", "--replayed-exit-code=0")
+    repeat_job(FAILING_JOBS[0], ("--every", "4s"), "sleep 2; false")
+    repeat_job(FAILING_JOBS[1], minutely, "sleep 15; false")
+    repeat_job(NIGHTLY, minutely, "[ -e first-night ] || { touch first-night; false; }")
+
+    lasting = []
+    for key in FAILING_JOBS:
+        with check(f"{key}, which always fails, raises RunInterrupted"):
+            lasting.append(wait_for_alert("RunInterrupted", 90, key=key))
+
+    with check("150 failed one-time keys do not resolve the alert of a nightly job"):
+        unrepaired = wait_for_alert("RunUnrepaired", 130, key=NIGHTLY)
+        lasting.append(unrepaired)
+
+        for number in range(150):
+            run(PROGRAM, "once", f"pay/{number}", "--keep=1d", "--", "false", status=1)
+        wait_for_query('min(lockkeeper_job_problems{prefix="pay/"}) == 150')
+        wait_for_evaluation()
+        assert_uninterrupted(unrepaired)
+        wait_for_alert("RunInterrupted", prefix="pay/")
+        assert not query('ALERTS{key=~"pay/.*"}')
+
+    for key in FAILING_JOBS:
+        with check(f"the alert of {key} fires, and its failures are counted"):
+            selector = f'alertname="LockkeeperRunInterrupted",key="{key}"'
+            wait_for_query(f'ALERTS{{{selector},alertstate="firing"}}', 90)
+            wait_for_query(f'min(lockkeeper_job_runs_total{{key="{key}",outcome="failed"}}) >= 2')
+    return lasting
+
+
+def check_lasting_alerts(alerts: list[dict], when: str) -> None:
+    with check(f"the alerts of unrepaired jobs have no interruption {when}"):
+        assert len(alerts) == len(FAILING_JOBS) + 1, alerts
+        wait_for_evaluation()
+        for alert in alerts:
+            assert_uninterrupted(alert)
 
 
 def check_lock_faults() -> None:
@@ -197,10 +313,11 @@ def check_lock_faults() -> None:
         wait_for_query('min(lockkeeper_problems{cause="name_collision"}) == 1')
     with check("a failed run-once job raises RunInterrupted"):
         run(PROGRAM, "once", "jobs/fails", "--keep=1d", "--", "false", status=1)
-        assert wait_for_alert("RunInterrupted")["key"] == "jobs/fails"
+        alert = wait_for_alert("RunInterrupted", prefix="jobs/")
+        assert alert["annotations"]["summary"].startswith("A one-time key under jobs/ failed")
     with check("a recurring job that does not run raises RunOverdue"):
         run(PROGRAM, "once", "--every", "2s", "jobs/recurring", "--", "true")
-        assert wait_for_alert("RunOverdue")["key"] == "jobs/recurring"
+        wait_for_alert("RunOverdue", key="jobs/recurring")
     with check("a killed holder raises LockLost"):
         job = ("sh", "-c", "echo $PPID > guardian.pid; exec sleep infinity")
         supervisor = start("clients", PROGRAM, "lock", "--ttl", "2s", "killed/holder", "--", *job)
@@ -212,7 +329,7 @@ def check_lock_faults() -> None:
         os.kill(int(Path("guardian.pid").read_text()), signal.SIGKILL)
         kill(supervisor)
         # The rule needs 1 minute of samples.
-        labels = wait_for_alert("LockLost", 90)
+        labels = wait_for_alert("LockLost", 90)["labels"]
         assert (labels["class"], labels["reason"]) == ("killed", "expired"), labels
 
 
@@ -236,6 +353,10 @@ def check_server_faults() -> None:
             kill(server)
         wait_for_query("sum(up) == 0")
         wait_for_alert("NoQuorum")
+    with check("all servers report the jobs again after they restart"):
+        for server in ADDRESSES:
+            start_server(server)
+        wait_for_query("count(lockkeeper_job_metrics_stale == 0) == 3", 60)
 
 
 def check_rules() -> None:
@@ -269,12 +390,16 @@ def check_dashboard(started: float) -> None:
 def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     try:
+        check_documented_scrape()
         started = time.time()
         start_cluster()
         check_rule_cases()
         check_healthy_cluster()
+        lasting = check_job_faults()
         check_lock_faults()
+        check_lasting_alerts(lasting, "while further runs fail")
         check_server_faults()
+        check_lasting_alerts(lasting, "through elections and restarts")
         check_rules()
         check_dashboard(started)
     finally:

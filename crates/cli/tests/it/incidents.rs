@@ -22,15 +22,23 @@ fn causes(servers: &Cluster, url: &str) -> Vec<String> {
     problems.map(|it| it["cause"].as_str().unwrap().to_owned()).collect()
 }
 
+fn assert_reported(servers: &Cluster, server: (&str, u64), cause: &str) {
+    assert_all_reported(servers, server, &[cause]);
+}
+
 /// Waits until `explain` through `url`, and the console and the metrics of server `id`, agree.
-fn assert_reported(servers: &Cluster, (url, id): (&str, u64), cause: &str) {
-    wait_for(&format!("explain reports {cause}"), || {
-        (causes(servers, url) == [cause]).then_some(())
+fn assert_all_reported(servers: &Cluster, (url, id): (&str, u64), expected: &[&str]) {
+    wait_for(&format!("explain reports {expected:?}"), || {
+        (causes(servers, url) == expected).then_some(())
     });
+
+    // The console shows a job's problems on one card, under the first cause.
     let page = servers.get(id, "/").unwrap();
-    assert!(page.contains(&format!("data-cause=\"{cause}\"")), "{page}");
-    let series = format!("lockkeeper_problems{{cause=\"{cause}\"}} 1\n");
-    wait_for(&series, || servers.get(id, "/metrics").filter(|it| it.contains(&series)));
+    assert!(page.contains(&format!("data-cause=\"{}\"", expected[0])), "{page}");
+    for cause in expected {
+        let series = format!("lockkeeper_problems{{cause=\"{cause}\"}} 1\n");
+        wait_for(&series, || servers.get(id, "/metrics").filter(|it| it.contains(&series)));
+    }
 }
 
 /// Starts a server whose wall clock is ahead by the offset in the file `clock`.
@@ -230,9 +238,9 @@ fn faketime_hung_job_is_reported_by_name_without_a_waiter() {
     let retry = ["once", "tick", "--url", &url, "--every", "1d", "--again", "--", "sh", "-c"];
     let mut running = home.spawn(&[&retry[..], &[UNTIL_GO]].concat());
     wait_for_run(&servers, "tick");
-    assert_eq!(causes(&servers, &url), [""; 0]);
+    assert_eq!(causes(&servers, &url), ["interrupted"]);
     set_clock(&home, "+600");
-    assert_reported(&servers, (&url, 1), "long_run");
+    assert_all_reported(&servers, (&url, 1), &["interrupted", "long_run"]);
     let series = "job_problems{key=\"tick\",cause=\"long_run\"} 1\n";
     wait_for(series, || servers.get(1, "/metrics").filter(|it| it.contains(series)));
     home.touch("go");
