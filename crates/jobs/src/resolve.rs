@@ -169,31 +169,39 @@ impl Record {
             self.mark_latest(token, request)?;
         }
 
-        // Without a run for the last missed time, the job would stay overdue.
-        let is_missed = |time: &ScheduledTime<'_>| {
-            time.times.at <= until && self.is_missed_since_latest(&time.times, request)
+        let next = self.calendar().map(|stored| stored.times.next);
+        let is_pending = |time: &ScheduledTime<'_>| {
+            time.times.at <= until && next.is_some_and(|next| next <= time.times.at)
         };
-        if let Some(time) = last.filter(is_missed) {
-            let mut marked = self.clone();
-            match marked.mark_time(time, request.operator.token, request) {
-                Ok(()) => *self = marked,
-                // The acknowledgement covers that time.
-                Err(Error::TimeCompleted | Error::TimeObscured) => {}
-                Err(error) => return Err(error),
+        let until = match last.filter(is_pending) {
+            None => until,
+            // A time that is not late yet will still run, or be reported.
+            Some(time) if !self.is_late_or_unknown(&time.times, request) => {
+                Stamp(time.times.at.0.saturating_sub(1))
             }
-        }
+            // Without a run for the last missed time, the job would stay overdue.
+            Some(time) => {
+                let mut marked = self.clone();
+                match marked.mark_time(time, request.operator.token, request) {
+                    Ok(()) => *self = marked,
+                    // The acknowledgement covers that time.
+                    Err(Error::TimeCompleted | Error::TimeObscured) => {}
+                    Err(error) => return Err(error),
+                }
+                until
+            }
+        };
 
         if self.acknowledge(until) { Ok(()) } else { Err(Error::OtherSchedule) }
     }
 
-    /// Returns whether a time after the latest run is overdue, or may have run before a restore.
-    fn is_missed_since_latest(&self, times: &ScheduledTimes, request: &Request<'_>) -> bool {
+    /// Returns whether a time is overdue, or may have run before a restore.
+    fn is_late_or_unknown(&self, times: &ScheduledTimes, request: &Request<'_>) -> bool {
         let ScheduledTimes { previous, at, next, .. } = *times;
         let before = ScheduledTimes { previous, at: previous, next: at, after_next: next };
-        let is_late = request.now() > before.overdue_after(self.start_delay_ms());
-        let is_unknown = request.store.gap.is_some_and(|gap| times.may_have_run_during(&gap));
 
-        self.calendar().is_some_and(|stored| at >= stored.times.next) && (is_late || is_unknown)
+        request.now() > before.overdue_after(self.start_delay_ms())
+            || request.store.gap.is_some_and(|gap| times.may_have_run_during(&gap))
     }
 
     fn is_marked(&self) -> bool {

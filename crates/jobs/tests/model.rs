@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use lockkeeper_jobs::timeline::{Job, Problem, RunId, TimeState, Timeline, Times};
 use lockkeeper_jobs::{
-    Again, Begin, Begun, Calendar, Call, End, Error, Holder, Output, Query, Record, RestoreGap,
-    Rules, RunKind, Schedule, ScheduleCheck, ScheduledTimes, Stamp, Store, Token,
+    Again, Begin, Begun, Calendar, Call, End, Error, Holder, Mark, Operator, Output, Query, Record,
+    RestoreGap, Rules, RunKind, Schedule, ScheduleCheck, ScheduledTime, ScheduledTimes, Stamp,
+    Store, Token,
 };
 
 const MINUTE: u64 = 60_000;
@@ -137,6 +138,25 @@ impl Key {
         self.record.end(&end, Token(self.token), Stamp(self.now), RULES).unwrap();
     }
 
+    /// Marks the time `at`, or all times up to it.
+    fn resolve(&mut self, at: u64, is_until: bool) -> Result<(), Error> {
+        let calendar = self.schedule.calendar(at);
+        let Calendar { expression, zone, times } = &*calendar;
+        let time = ScheduledTime { expression, zone, times: *times };
+        let mark = match is_until {
+            true => Mark::Until(Stamp(at), Some(time)),
+            false => Mark::At(time, Token(self.token)),
+        };
+
+        self.token += 1;
+        let operator = Operator { token: Token(self.token), at: Stamp(self.now), holder: None };
+        let store = Store { rules: RULES, leader_time: Some(operator.at), gap: None };
+        let mut record = self.record.clone();
+        record.resolve(mark, OUTPUT, operator, &store)?;
+        self.record = record;
+        Ok(())
+    }
+
     fn read<T>(&self, restore: Option<RestoreGap>, read: impl FnOnce(&Timeline<'_>) -> T) -> T {
         let held = self.is_held.then_some(Token(self.token));
         let is_running = held.is_some() && self.record.pending_token() == held;
@@ -216,7 +236,8 @@ impl Model {
         }
     }
 
-    fn catch_up(&mut self, at: u64) {
+    /// Starts a catch-up run, or marks its time.
+    fn repair(&mut self, at: u64, is_mark: bool) {
         let slot = self.slots[&at];
         // The store lets a time that is still due run, even if it is acknowledged.
         if at <= self.superseded_until || (slot.is_acknowledged && at == self.present_time()) {
@@ -224,9 +245,14 @@ impl Model {
         }
 
         let kind = RunKind::CatchUp(self.key.schedule.calendar(at), ScheduleCheck::Same);
-        let is_started = self.key.begin(Some(&kind), 0) == Ok(true);
+        let is_started = match is_mark {
+            true => self.key.resolve(at, false).is_ok(),
+            false => self.key.begin(Some(&kind), 0) == Ok(true),
+        };
         if self.is_repaired(at) {
             assert!(!is_started, "{at} runs again");
+        } else if is_started && is_mark {
+            self.note_marked(at);
         } else if is_started {
             self.note_start(at);
         } else {
@@ -244,8 +270,37 @@ impl Model {
     }
 
     fn end(&mut self, outcome: TimeState) {
-        let Some(at) = self.running.take() else { return };
-        self.key.end(outcome);
+        if self.running.is_some() {
+            self.key.end(outcome);
+            self.note_end(outcome);
+        }
+    }
+
+    fn note_marked(&mut self, at: u64) {
+        self.note_start(at);
+        self.note_end(TimeState::Marked);
+    }
+
+    fn mark_until(&mut self, until: u64) {
+        if until <= self.superseded_until {
+            return;
+        }
+        let slot = self.slots[&until];
+        let is_pending = until > self.latest && !slot.attempt.is_some_and(TimeState::is_resolved);
+        let is_late = self.key.now > until + TOLERANCE;
+        assert_eq!(self.key.resolve(until, true), Ok(()));
+
+        if self.latest <= until && self.failed_time() == Some(self.latest) {
+            self.note_marked(self.latest);
+        }
+        if is_pending && is_late && (!slot.is_acknowledged || until == self.present_time()) {
+            self.note_marked(until);
+        }
+        self.note_acknowledged(until - u64::from(is_pending && !is_late));
+    }
+
+    fn note_end(&mut self, outcome: TimeState) {
+        let at = self.running.take().unwrap();
         self.slots.insert(at, Slot { attempt: Some(outcome), is_acknowledged: false });
 
         if at == self.latest {
@@ -319,7 +374,9 @@ impl Model {
             8 if rng.below(3) == 0 => self.restore(backup.clone()),
             _ if self.running.is_some() => self.end(rng.pick(&OUTCOMES)),
             9 => self.change_schedule(),
-            10..16 if self.slots.contains_key(&time) => self.catch_up(time),
+            10..14 if self.slots.contains_key(&time) => self.repair(time, false),
+            14..16 if self.slots.contains_key(&time) => self.repair(time, true),
+            16 if self.slots.contains_key(&time) => self.mark_until(time),
             _ => self.call(),
         }
     }
