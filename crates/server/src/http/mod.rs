@@ -15,7 +15,7 @@ use bytes::BytesMut;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::auth::identity::Identity;
-use crate::inspect::ProblemMetrics;
+use crate::inspect::{JobMetrics, ProblemMetrics};
 use crate::net::client_memory::ClientMemory;
 use crate::net::connections::Admission;
 use crate::net::socket::Stream;
@@ -134,6 +134,7 @@ pub(crate) fn start(
     let api = pages.api.clone().merge(pages.web.clone());
     let state = AppState {
         node: rules.node.clone(),
+        jobs: Arc::new(JobMetrics::new(&metrics.job_runs)),
         metrics,
         problems,
         scrapes,

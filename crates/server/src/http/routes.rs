@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::health::{health_json, livez, readyz};
 use super::{Pages, Rules, rules};
 use crate::auth::Caller;
-use crate::inspect::ProblemMetrics;
+use crate::inspect::{JobMetrics, ProblemMetrics};
 use crate::scans::ScanQueue;
 use crate::telemetry::metrics::Metrics;
 
@@ -29,6 +29,7 @@ pub(super) struct AppState {
     pub(super) node: NodeHandle,
     pub(super) metrics: Arc<Metrics>,
     pub(super) problems: ProblemMetrics,
+    pub(super) jobs: Arc<JobMetrics>,
     /// Serializes metric scrapes on a blocking thread, so that they do not delay health checks.
     pub(super) scrapes: ScanQueue,
     /// The HTTP thread's runtime. The handlers of HTTP/2 requests run on the node's thread.
@@ -69,12 +70,12 @@ async fn metrics(
         accepted.into_iter().any(|types| types.contains("application/openmetrics-text"));
     // A slow analysis must not fail the scrape, which then has the previous counts.
     let problems = state.problems.clone();
-    let metrics = Arc::clone(&state.metrics);
+    let jobs = Arc::clone(&state.jobs);
     let analysis = state.runtime.spawn(async move {
-        tokio::join!(problems.refresh(), metrics.jobs.refresh(problems.inspector()));
+        tokio::join!(problems.refresh(), jobs.refresh(problems.inspector()));
     });
     let _ = timeout(ANALYSIS_TIMEOUT, analysis).await;
-    let jobs = state.metrics.jobs.series(state.problems.inspector(), caller);
+    let jobs = state.jobs.series(state.problems.inspector(), caller);
     let scrape = state.scrapes.run(move || match is_openmetrics {
         true => state.metrics.encode(jobs),
         false => state.metrics.encode_prometheus(jobs),

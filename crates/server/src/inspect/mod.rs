@@ -19,7 +19,7 @@ use self::cache::Cache;
 pub(crate) use self::error::{Error, Result};
 use self::facts::Facts;
 use self::history_queues::HistoryQueues;
-pub(crate) use self::job_series::{JobMetrics, JobSeries};
+pub(crate) use self::job_series::JobMetrics;
 pub(crate) use self::lists::{Filter, Window};
 pub(crate) use self::metrics::ProblemMetrics;
 pub(crate) use self::past::Selection;

@@ -24,8 +24,8 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
 use super::histogram::seconds;
+use super::job_runs::JobRuns;
 use super::lock_metrics::{ClassQueues, LockMetrics};
-use crate::inspect::{JobMetrics, JobSeries};
 use crate::net::connections::Connections;
 use crate::status::stores;
 
@@ -36,8 +36,8 @@ pub(crate) struct Metrics {
     registry: Registry,
     /// Metrics without the prefix `lockkeeper`.
     unprefixed: Registry,
-    /// Not in a registry, because its series depend on the scraper's permissions.
-    pub(crate) jobs: JobMetrics,
+    /// Not in a registry, because the series of jobs depend on the scraper's permissions.
+    pub(crate) job_runs: Arc<JobRuns>,
 }
 
 impl Metrics {
@@ -49,7 +49,7 @@ impl Metrics {
         collectors: Vec<Box<dyn Collector>>,
     ) -> Self {
         let clock = node.clock();
-        let jobs = JobMetrics::new(&locks.job_runs);
+        let job_runs = Arc::clone(&locks.job_runs);
         let mut registry = Registry::with_prefix(PREFIX);
         let version = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
         registry.register("build", "Server build information", version);
@@ -60,11 +60,11 @@ impl Metrics {
         for collector in collectors {
             unprefixed.register_collector(collector);
         }
-        Self { registry, unprefixed, jobs }
+        Self { registry, unprefixed, job_runs }
     }
 
     /// Encodes all metrics in the OpenMetrics text format.
-    pub(crate) fn encode(&self, jobs: JobSeries) -> String {
+    pub(crate) fn encode(&self, jobs: impl Collector) -> String {
         let mut text = String::new();
         let encoded = text::encode_registry(&mut text, &self.registry)
             .and_then(|()| text::encode_registry(&mut text, &registry_of(jobs)))
@@ -75,7 +75,7 @@ impl Metrics {
     }
 
     /// Encodes all metrics in the Prometheus text format, for scrapers without OpenMetrics.
-    pub(crate) fn encode_prometheus(&self, jobs: JobSeries) -> String {
+    pub(crate) fn encode_prometheus(&self, jobs: impl Collector) -> String {
         let mut text = String::new();
         for registry in [&self.registry, &registry_of(jobs), &self.unprefixed] {
             prometheus_text::encode(&mut text, registry).expect("writing to a String cannot fail");
@@ -84,7 +84,7 @@ impl Metrics {
     }
 }
 
-fn registry_of(jobs: JobSeries) -> Registry {
+fn registry_of(jobs: impl Collector) -> Registry {
     let mut registry = Registry::with_prefix(PREFIX);
     registry.register_collector(Box::new(jobs));
     registry
