@@ -62,7 +62,7 @@ fn recurring_job_exports_its_times_and_counts_each_run_once() {
     assert!((before - 1.0..now_seconds()).contains(&(time(NEXT_RUN) - 3_600.0)), "{metrics}");
 
     // The job revokes its own lock, so that it ends without an outcome.
-    let revoke = r#""$0" unlock sync --now --yes; exec sleep 60"#;
+    let revoke = r#""$0" unlock sync --now --yes --if-token "$LOCKKEEPER_TOKEN" && exec sleep 60"#;
     let forced = ["once", "sync", "--every", "1h", "--force", "--", "sh", "-c", revoke, LOCKKEEPER];
     let lost = server.run(&forced);
     assert_ne!(lost.code, Some(0), "{lost:?}");
