@@ -184,6 +184,13 @@ impl ServerConfig {
         let of_file = file.map(Settings::from_file).transpose()?.unwrap_or_default();
         let of_environment = Settings::from_environment(environment)?;
         let overrides = with_log_filter(flags)?.or(of_environment);
+        // The file outlasts the working directory that it was written for.
+        if let Some(path) = of_file.data_dir.as_ref().filter(|_| overrides.data_dir.is_none())
+            && path.is_relative()
+            && !has_data(path)
+        {
+            return Err(ConfigError::RelativeDataDir { path: path.clone() });
+        }
         let config = Self::from_settings(overrides.or(of_file))?;
         config.check()?;
         Ok(config)
@@ -700,6 +707,15 @@ pub enum ConfigError {
     MissingDataDir {
         /// The default directory.
         default: String,
+    },
+    /// The configuration file has a relative data directory, which has no data.
+    #[error(
+        "the configuration file's data_dir {path:?} is relative, and has no data in this working \
+         directory: use an absolute path. If this server has run before, use its existing directory"
+    )]
+    RelativeDataDir {
+        /// The configured path.
+        path: PathBuf,
     },
     /// The data directory of a server that could bootstrap a cluster does not exist.
     #[error(

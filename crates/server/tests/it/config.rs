@@ -231,6 +231,18 @@ fn development_server_allows_plaintext_only_on_loopback_addresses() {
 }
 
 #[test]
+fn relative_data_directory_in_a_file_does_not_create_a_cluster() {
+    for path in ["lk-data", "."] {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, format!("data_dir = {path:?}")).unwrap();
+        let error = ServerConfig::load(Some(file.path()), no_variables(), Settings::default());
+        assert!(matches!(error, Err(ConfigError::RelativeDataDir { .. })), "{error:?}");
+        let flags = Settings { data_dir: Some("/lk-data".into()), ..insecure() };
+        ServerConfig::load(Some(file.path()), no_variables(), flags).unwrap();
+    }
+}
+
+#[test]
 fn error_names_the_missing_configuration_file() {
     let path = Path::new("/no/such/lockkeeper.toml");
     let error = load(Some(path), no_variables(), Settings::default()).unwrap_err();
