@@ -130,11 +130,7 @@ impl JobHealth {
         let (title, mut why, advice) = match problem {
             JobProblem::Future(at_ms) => (
                 "the job cannot run, because its last run is in the future",
-                vec![format!(
-                    "A run is recorded for {}, but the time is {}. Calls are rejected until then.",
-                    time(*at_ms),
-                    time(self.now_ms)
-                )],
+                vec![self.future_run(*at_ms)],
                 FUTURE,
             ),
             JobProblem::Interrupted(run) if is_running => {
@@ -258,6 +254,14 @@ impl JobHealth {
         let origin = origin(&run.host, run.begun_stamp_ms);
         let why = format!("The previous attempt started {origin}, and {}.", ending(run.failed));
         (failure_title(run.failed), why)
+    }
+
+    fn future_run(&self, at_ms: u64) -> String {
+        format!(
+            "A run is recorded for {}, but the time is {}. Calls are rejected until then.",
+            time(at_ms),
+            time(self.now_ms)
+        )
     }
 
     fn lost_runs(&self, due: &str) -> String {
