@@ -90,8 +90,7 @@ impl Server {
         config: ServerConfig,
         environment: Environment,
     ) -> Result<Self, StartError> {
-        config.check()?;
-        config.check_data_dir()?;
+        config.check().and_then(|()| config.check_data_dir())?;
         let tls = config.cluster_tls().map(ClusterTls::load).transpose();
         let tls = tls.map_err(ConfigError::from)?.map(Arc::new);
         let mut listeners = bind::bind(&config, tls.as_ref()).await?;

@@ -223,7 +223,10 @@ impl Fields {
                         (--dialect systemd on the command line)"
                 .to_owned());
         }
+        Self::parse_crontab(expression, named)
+    }
 
+    fn parse_crontab(expression: &str, named: Option<Dialect>) -> Result<Self, String> {
         check_form(expression)?;
         let (second, expression) = split_second(expression)?;
         let dialect =
