@@ -47,7 +47,7 @@ use crate::process::channel::{self, Control, Reach, Receiver, Report, Reporter};
 use crate::process::process_tree::{ProcessTree, exit_code_of, set_variables};
 use crate::process::recorder::Recorder;
 use crate::process::signals::{Signals, is_termination};
-use crate::process::workers::{DRAIN_TIMEOUT, FailedWorker};
+use crate::process::workers::FailedWorker;
 
 /// The `errno` values that indicate that the command was not found.
 const NO_COMMAND: [i32; 2] =
@@ -67,6 +67,10 @@ const KILL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The number of grace periods for which descendants can handle a signal after the command's exit.
 const SHUTDOWN_GRACE_PERIODS: u32 = 12;
+
+/// How long the workers of a command can exit or become daemons, before they are reported or
+/// stopped. A `tee` must be able to write the last output, and `nohup` must be able to start.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The range of the interval at which workers are examined, because no event reports that one has
 /// become a daemon.
@@ -596,6 +600,7 @@ impl Guardian<'_> {
         }
 
         if self.exited.is_some_and(|exited| now().since(exited) >= DRAIN_TIMEOUT) {
+            self.processes.end_drain();
             self.handle_remaining(remaining);
         }
         false

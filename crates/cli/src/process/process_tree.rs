@@ -121,6 +121,11 @@ impl ProcessTree {
         self.workers.as_ref()?.first_failure()
     }
 
+    /// Notes that the remaining workers have outlived the command's exit.
+    pub(crate) fn end_drain(&mut self) {
+        self.workers.iter_mut().for_each(Workers::end_drain);
+    }
+
     /// From now on, neither waits for daemons nor signals them.
     pub(crate) const fn spare_daemons(&mut self) {
         self.spares_daemons = true;

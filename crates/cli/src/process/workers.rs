@@ -4,15 +4,11 @@
 
 use std::collections::HashSet;
 use std::os::unix::ffi::OsStrExt;
-use std::time::{Duration, Instant};
+use std::path::Path;
 
 use rustix::process::{Pid, Signal, getpid};
 
 use crate::platform::proc;
-
-/// How long the workers of a command can exit or become daemons, before they are reported or
-/// stopped. A `tee` must be able to write the last output, and `nohup` must be able to start.
-pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The signals with which a script stops its helpers when it exits.
 const STOP_SIGNALS: [Signal; 5] =
@@ -30,7 +26,8 @@ pub(crate) struct FailedWorker {
 /// The workers of a command that has exited.
 #[derive(Debug)]
 pub(super) struct Workers {
-    command_exited: Instant,
+    /// Whether processes may still be ending together with the command.
+    is_draining: bool,
     /// The processes that had exited before the command, or that filter a pipe. A `grep -v` on the
     /// command's log exits with 1 if the log is empty.
     ending_with_command: HashSet<Pid>,
@@ -41,22 +38,31 @@ impl Workers {
     /// Call this when the command has exited, with its descendants.
     pub(super) fn new(descendants: impl Iterator<Item = Pid>) -> Self {
         let inherited = proc::link(getpid(), "fd/0");
-        let ends_with_command = |process: &Pid| match proc::link(*process, "fd/0") {
-            stdin if stdin == inherited => false,
-            stdin => stdin.is_none_or(|it| it.as_os_str().as_bytes().starts_with(b"pipe:")),
+        let is_own_pipe = |link: &Path| {
+            link.as_os_str().as_bytes().starts_with(b"pipe:") && Some(link) != inherited.as_deref()
+        };
+        // A shell that has only just forked a filter has not yet made the pipe its stdin.
+        let ends_with_command = |process: &Pid| {
+            proc::inputs_before_exec(*process).is_ok_and(|it| it.iter().any(|it| is_own_pipe(it)))
+                || proc::link(*process, "fd/0").is_none_or(|stdin| is_own_pipe(&stdin))
         };
 
         Self {
-            command_exited: Instant::now(),
+            is_draining: true,
             ending_with_command: descendants.filter(ends_with_command).collect(),
             first_failure: None,
         }
     }
 
+    /// From now on, every failure counts.
+    pub(super) const fn end_drain(&mut self) {
+        self.is_draining = false;
+    }
+
     /// Notes that a worker has exited.
     pub(super) fn note_exit(&mut self, process: Pid, name: String, exit_code: u8) {
         let is_stop_signal = |signal: &Signal| i32::from(exit_code) == 128 + signal.as_raw();
-        let is_part_of_exit = self.command_exited.elapsed() < DRAIN_TIMEOUT
+        let is_part_of_exit = self.is_draining
             && (self.ending_with_command.contains(&process)
                 || STOP_SIGNALS.iter().any(is_stop_signal));
 

@@ -142,14 +142,14 @@ fn job_completes_only_with_its_workers() {
 
 #[test]
 fn job_fails_with_a_worker_but_not_with_a_helper() {
-    // The workers end when the command has been reaped, or later.
+    // The workers end soon after the command, or when the lock has said that it waits for them.
     let soon = "while kill -0 $$ 2> /dev/null; do sleep 0.02; done; sleep 0.2";
     let cases = [
         ("", format!("({soon}; exit 3) &"), 3),
-        ("", format!("({soon}; sleep 1; exit 3) &"), 3),
+        ("", "(sh work; exit 3) &".to_owned(), 3),
         ("", format!("({soon}; (sleep 0.2; exit 3) &) &"), 3),
-        ("", format!("({soon}; sleep 1; exec sh -c 'kill -9 $$') &"), 137),
-        ("", format!("true | ({soon}; sleep 1; exit 3) &"), 3),
+        ("", "(sh work; exec sh -c 'kill -9 $$') &".to_owned(), 137),
+        ("", "true | (sh work; exit 3) &".to_owned(), 3),
         ("--wait-for all", format!("({soon}; exit 3) &"), 3),
         ("--wait-for command", format!("({soon}; exit 3) &"), 0),
         ("--wait-for all", format!("({soon}; exec setsid false) &"), 0),
@@ -167,8 +167,13 @@ fn job_fails_with_a_worker_but_not_with_a_helper() {
                 let call = format!("once x --keep 1d {option}");
                 let message: &[_] = if *code == 0 { &[] } else { &["the run has failed"] };
 
-                start(&home, &call, "", script).assert(*code, message);
+                let mut holder = start(&home, &call, "", script);
+                if script.contains("sh work") {
+                    wait_for_output(&holder, "waiting for process");
+                    home.touch("go");
+                }
 
+                holder.assert(*code, message);
                 home.run(&["once", "check", "x"]).assert(if *code == 0 { 0 } else { 65 }, &[]);
             });
         }
