@@ -165,6 +165,20 @@ fn job_scripts() -> Vec<Script> {
         acquire(),
         ("catch_up", at(2)),
     ]));
+
+    let mark = |runs: &str| {
+        let marked = json!({ "runs": runs, "time": at(3)["schedule"], "until_stamp_ms": "$t3" });
+        ("resolve_once", json!({ "name": "$name", "if_token": "$token", "marked": marked }))
+    };
+    for mark in [mark("AT"), mark("UNTIL")] {
+        scripts.extend(Script::scheduled(&[
+            open(),
+            acquire(),
+            ("set_schedule", at(1)),
+            ("release", json!({ "acquire": "$acquire" })),
+            mark,
+        ]));
+    }
     scripts
 }
 
