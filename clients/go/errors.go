@@ -25,6 +25,7 @@ const (
 	ErrOtherInput     Code = "LK-OTHER-INPUT"      // The key was used with a different input.
 	ErrOtherSchedule  Code = "LK-OTHER-SCHEDULE"   // The key has a different schedule.
 	ErrLateCall       Code = "LK-LATE-CALL"        // The call is nearer to the next scheduled time.
+	ErrPaused         Code = "LK-PAUSED"           // An operator has paused the job. Do not retry.
 	ErrNoResult       Code = "LK-NO-RESULT"        // The job has no usable result.
 	ErrFull           Code = "LK-FULL"             // A quota or capacity limit is reached.
 	ErrDenied         Code = "LK-DENIED"           // The credentials do not allow the call.

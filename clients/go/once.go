@@ -19,12 +19,13 @@ type outcome struct {
 	Result  json.RawMessage `json:"result,omitempty"`
 }
 
-// Once runs work at most once per key, and stores its result as JSON. Concurrent and later callers
-// receive that result. The work's context is that of a [Work].
+// Once runs work at most once per key, and stores its result as JSON. All callers, including the
+// first, receive the result decoded from that JSON, so an interface value has JSON's types, such as
+// [json.Number] and map[string]any. The work's context is that of a [Work].
 //
 // If work returns an error, panics or loses its lock, the key is interrupted, and later calls fail
 // with [ErrInterrupted]. See [OnInterrupted] and [Undone]. If the result is not JSON of at most
-// 32 KiB, the job still completes, and all calls fail with [ErrNoResult].
+// 32 KiB that decodes as T, the job still completes, and all calls fail with [ErrNoResult].
 //
 // Work that returns nil after its context has ended may have stopped early, so the key is also
 // interrupted, and this call fails with [ErrInterrupted]. For work that must outlast its caller,
@@ -36,7 +37,10 @@ type outcome struct {
 // Once also fails with [ErrUsage] if T has a field that JSON would drop, such as an unexported one.
 // Export the field, tag it `json:"-"`, or implement MarshalJSON and UnmarshalJSON.
 //
-// If work has run, Once returns its value, even together with an error.
+// While an operator has paused a recurring job, a call that would start a run fails with
+// [ErrPaused]. It needs no retry.
+//
+// If Once fails after work has run, it returns the work's own value together with the error.
 func Once[T any](
 	ctx context.Context, c *Client, key string,
 	work func(context.Context, *Lease) (T, error), options ...JobOption,
@@ -56,16 +60,22 @@ func Once[T any](
 	lease, r, err := a.run(ctx)
 	if err != nil {
 		return result, err
+	} else if lease == nil && !r.HasResult {
+		return result, errorf(ErrNoResult, "%q has completed, but has no stored JSON result", key)
 	} else if lease == nil {
-		return decodeResult[T](key, r)
+		return decodeResult(key, r.Result, result)
 	}
-	err = lease.runJob(ctx, &result, func(workCtx context.Context, l *Lease) (err error) {
+
+	stored, err := lease.runJob(ctx, &result, func(workCtx context.Context, l *Lease) (err error) {
 		if result, err = work(workCtx, l); err != nil {
 			return err
 		}
 		return l.checkNotStopped(ctx)
 	})
-	return result, err
+	if err != nil {
+		return result, err
+	}
+	return decodeResult(key, stored, result)
 }
 
 // checkNotStopped returns the error of a job whose work has just returned nil, if it was told to
@@ -101,22 +111,24 @@ func (l *Lease) stopCause(caller context.Context) error {
 	return l.Err()
 }
 
-func decodeResult[T any](key string, r *response) (zero T, err error) {
-	if !r.HasResult {
-		return zero, errorf(ErrNoResult, "%q has completed, but has no stored JSON result", key)
-	}
+// decodeResult returns the value of a stored result, or onError together with the error.
+func decodeResult[T any](key string, stored json.RawMessage, onError T) (T, error) {
 	var result T
-	decoder := json.NewDecoder(bytes.NewReader(r.Result))
+	decoder := json.NewDecoder(bytes.NewReader(stored))
 	// In an interface value, the default of float64 would round large integers.
 	decoder.UseNumber()
 	if err := decoder.Decode(&result); err != nil {
-		return zero, errorf(ErrNoResult, "%q has completed, but with another type: %w", key, err)
+		return onError, errorf(ErrNoResult,
+			"%q has completed, but its result does not decode as %v: %w",
+			key, reflect.TypeFor[T](), err)
 	}
 	return result, nil
 }
 
 // runJob runs work, which sets the value that result points to, and records the outcome.
-func (l *Lease) runJob(ctx context.Context, result any, work Work) (err error) {
+func (l *Lease) runJob(
+	ctx context.Context, result any, work Work,
+) (stored json.RawMessage, err error) {
 	end := outcome{Handle: *l.handle, Name: l.name, Token: l.token, Outcome: "failed"}
 	// This also runs after a panic or runtime.Goexit.
 	defer func() {
@@ -140,7 +152,7 @@ func (l *Lease) runJob(ctx context.Context, result any, work Work) (err error) {
 			end.Outcome = "failed"
 		}
 	}
-	return err
+	return end.Result, err
 }
 
 // record stores an outcome, which also releases the lock. Renewals continue meanwhile.

@@ -119,6 +119,16 @@ func TestLateCallNearerToTheNextTimeIsRefused(t *testing.T) {
 	}
 }
 
+func TestPausedJobRunsNothing(t *testing.T) {
+	server, client := start(t, longTTL)
+	server.Run("once", "set-schedule", "a", "--schedule", "* * * * *", "--tz", "UTC")
+	server.Run("once", "pause", "a", "--until", time.Now().Add(time.Hour).Format(time.RFC3339))
+
+	_, err := lk.Once(ctx, client, "a", returns(1, errWork), lk.Schedule("* * * * *", "UTC"))
+	is(t, err, lk.ErrPaused)
+	is(t, must(client.TryLock(ctx, "a")).Release(), nil)
+}
+
 func TestSelfRepairIsStored(t *testing.T) {
 	server, client := start(t, longTTL)
 	monthly, delay := lk.Schedule("0 3 L * *", "UTC"), lk.StartDelay(31*24*time.Hour)

@@ -149,6 +149,54 @@ func TestReplayEqualsTheFirstResult(t *testing.T) {
 	})
 }
 
+// decodesAs checks that the first call and a replay both turn value into want.
+func decodesAs[T any](t *testing.T, client *lk.Client, value, want T) {
+	t.Helper()
+	key := rand.Text()
+	for _, failure := range []error{nil, errWork} {
+		result, err := lk.Once(ctx, client, key, returns(value, failure))
+		if err != nil || !reflect.DeepEqual(result, want) {
+			t.Errorf("%T: got %#v, %v; want %#v", value, result, err, want)
+		}
+	}
+}
+
+func TestFirstCallReceivesTheDecodedResult(t *testing.T) {
+	_, client := start(t, longTTL)
+	type (
+		object = map[string]any
+		report struct {
+			At      time.Time
+			Details any
+			Cache   int `json:"-"`
+		}
+	)
+	seven, at := json.Number("7"), time.Unix(7, 0).UTC()
+
+	for _, pair := range [][2]any{
+		{7, seven}, {7.0, seven}, {int64(1<<53 + 1), json.Number("9007199254740993")},
+		{Plain{7}, object{"ID": seven}}, {(*Plain)(nil), nil}, {[]byte{255}, "/w=="},
+		{[]string{"a"}, []any{"a"}}, {map[int]bool{1: true}, object{"1": true}},
+		{at, "1970-01-01T00:00:07Z"},
+	} {
+		value, want := pair[0], pair[1]
+		decodesAs(t, client, value, want)
+		decodesAs(t, client, object{"a": value}, object{"a": want})
+		decodesAs(t, client, []any{value}, []any{want})
+		decodesAs(t, client, &report{at, value, 1}, &report{at, want, 0})
+	}
+}
+
+func TestResultThatDoesNotDecodeFailsEveryCall(t *testing.T) {
+	_, client := start(t, longTTL)
+	var value fmt.Stringer = time.Second
+
+	result, err := lk.Once(ctx, client, "a", returns(value, nil))
+	is(t, err, lk.ErrNoResult)
+	equal(t, result, value)
+	is(t, errOf(lk.Once(ctx, client, "a", returns(value, errWork))), lk.ErrNoResult)
+}
+
 func TestTypeWithADroppedFieldIsRefusedBeforeTheWork(t *testing.T) {
 	_, client := start(t, longTTL)
 	type conflicting struct {
