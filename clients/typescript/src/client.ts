@@ -133,6 +133,7 @@ export class Client implements AsyncDisposable {
   /**
    * Runs `work` at most once per key. All callers, including the first, get the stored JSON. Work
    * that returns after its signal was aborted interrupts the job, and causes `InterruptedError`.
+   * If an operator has paused the job, a call that would start a run causes `PausedError`.
    */
   once<T>(key: string, work: Work<Attempt, T>): Promise<Stored<T>>;
   once<T>(key: string, options: OnceOptions<NoInfer<T>>, work: Work<Attempt, T>):

@@ -85,6 +85,14 @@ export class NoResultError extends LockkeeperError {
   }
 }
 
+/** An operator has paused the job. The call ran nothing, and needs no retry. */
+export class PausedError extends LockkeeperError {
+  override name = "PausedError";
+  constructor(message: string) {
+    super("LK-PAUSED", message);
+  }
+}
+
 /** No server could process the request. No work has started, so the call can be repeated. */
 export class UnavailableError extends LockkeeperError {
   override name = "UnavailableError";

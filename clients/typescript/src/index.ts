@@ -1,6 +1,6 @@
 export { Client, connect } from "./client";
 export {
   BusyError, ClosedError, ConfigError, InterruptedError, LockkeeperError, LostError, NoResultError,
-  RevokedError, TimeoutError, UnavailableError, UnknownOutcomeError,
+  PausedError, RevokedError, TimeoutError, UnavailableError, UnknownOutcomeError,
 } from "./errors";
 export type * from "./types";

@@ -1,7 +1,8 @@
 // Classifies the responses of all routes.
 
 import {
-  BusyError, InterruptedError, LockkeeperError, LostError, RevokedError, UnavailableError,
+  BusyError, InterruptedError, LockkeeperError, LostError, PausedError, RevokedError,
+  UnavailableError,
 } from "./errors";
 import type { Holder } from "./types";
 
@@ -79,6 +80,7 @@ export function classify(route: Route, status: number, body: Body): LockkeeperEr
     case "LK-ONCE-INTERRUPTED":
       return new InterruptedError(`${message}; pass onInterrupted to resolve it, or again: true`,
         body.interrupted ?? []);
+    case "LK-PAUSED": return new PausedError(message);
     case undefined:
       return new LockkeeperError("LK-PROTOCOL",
         `the response to ${route} is not from a Lockkeeper server (${text}); check the URL`);

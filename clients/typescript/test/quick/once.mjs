@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { after, describe, it } from "node:test";
-import { ConfigError, InterruptedError, NoResultError } from "lockkeeper";
+import { ConfigError, InterruptedError, NoResultError, PausedError } from "lockkeeper";
 import { startServer } from "lockkeeper/testing";
 import { mustNotRun } from "../support/common.mjs";
 
@@ -21,7 +21,10 @@ describe("jobs", { concurrency: true }, () => {
   after(server.stop);
 
   it("return the same value to the first call and to a replay", async () => {
-    const cases = [[undefined, null], [0, 0], [[new Date(0)], ["1970-01-01T00:00:00.000Z"]]];
+    const cases = [
+      [undefined, null], [0, 0], [-0, 0], [[new Date(0)], ["1970-01-01T00:00:00.000Z"]],
+      [{ omitted: undefined, items: [undefined] }, { items: [null] }],
+    ];
     for (const [index, [value, stored]] of cases.entries()) {
       assert.deepEqual(await client.once(`same/${index}`, () => value), stored);
       assert.deepEqual(await client.once(`same/${index}`, mustNotRun), stored);
@@ -136,6 +139,16 @@ describe("jobs", { concurrency: true }, () => {
       assert.equal(await call(23, () => 1), 1);
       await check(call(delay, mustNotRun));
     }
+  });
+
+  it("run nothing while they are paused", async () => {
+    const schedule = { cron: "* * * * *", timeZone: "UTC" };
+    const until = new Date(Date.now() + 3_600_000).toISOString();
+    await server.run("once", "set-schedule", "paused", "--schedule", schedule.cron, "--tz", "UTC");
+    await server.run("once", "pause", "paused", "--until", until);
+
+    await assert.rejects(client.once("paused", { schedule }, mustNotRun), PausedError);
+    await client.lock("paused", { waitMs: 0 }, () => {});
   });
 
   it("declare that a later run repairs earlier times", async () => {
