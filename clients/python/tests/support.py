@@ -15,6 +15,7 @@ import sys
 import textwrap
 import threading
 import time
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 BINARY = os.environ["LOCKKEEPER_BIN"]
@@ -234,6 +235,13 @@ def is_free(client, name):
     if lock is not None:
         lock.release()
     return lock is not None
+
+
+def pause(cli, key):
+    """Registers a job and pauses it. Returns the options of a call that would run it."""
+    cli("once", "set-schedule", key, "--schedule", "* * * * *", "--tz", "UTC")
+    cli("once", "pause", key, "--until", (datetime.now(UTC) + timedelta(hours=1)).isoformat())
+    return {"schedule": "* * * * *", "tz": "UTC"}
 
 
 def never(_):

@@ -13,7 +13,7 @@ import pytest
 from celery.beat import Scheduler
 from celery.contrib.testing.worker import start_worker
 from celery.signals import setup_logging
-from support import LIMIT, example, never, recipe
+from support import LIMIT, example, never, pause, recipe
 
 
 def test_pytest_example_passes(tmp_path):
@@ -68,6 +68,13 @@ def test_celery_task_is_retried_only_if_it_had_no_effect(lockkeeper_server):
             with pytest.raises(error):
                 task.delay(2).get(LIMIT, interval=0.02)
     assert sent == [1, 2]
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_paused_celery_task_is_ignored_without_a_retry(lockkeeper_server):
+    pause(lockkeeper_server.run, "rates")
+    guide = recipe("Paused jobs", fetch_rates=lambda: never(None))
+    assert guide["refresh_rates"].apply().state == "IGNORED"
 
 
 def test_fastapi_leader_hands_over_on_sigterm(script, lockkeeper_server):

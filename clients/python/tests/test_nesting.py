@@ -17,7 +17,7 @@ from django.core.management import call_command
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
-from support import LIMIT, combinations, is_free, postgres_url, until
+from support import LIMIT, combinations, is_free, pause, postgres_url, until
 
 SQL_ERRORS = (django.db.Error, sa.exc.SQLAlchemyError)
 
@@ -323,3 +323,22 @@ def test_broken_commit_leaves_a_retried_job_interrupted(other, name, request, fr
     with pytest.raises(SQL_ERRORS):
         db.transact(lambda: enter(db, "retried_job", name, lambda: append(db, "job")))
     assert record(other, name) == "Interrupted"
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_paused_job_leaves_no_lock_and_spares_the_enclosing_job(framework, server, other, name):
+    db, key = framework(), f"{name}/paused"
+    options = pause(server.cli, key)
+
+    def call_paused():
+        with pytest.raises(lockkeeper.Paused):
+            enter(db, "job", key, lambda: append(db, key), **options)
+        assert is_free(other, key)
+
+    def enclosing():
+        call_paused()
+        return append(db, name)
+
+    db.transact(call_paused)
+    db.transact(lambda: enter(db, "job", name, enclosing))
+    assert (query("SELECT name FROM entries"), record(other, name)) == ([name], "Done")

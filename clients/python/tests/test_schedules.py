@@ -1,11 +1,12 @@
 """Checks the warnings and errors of scheduled calls in programs that do not configure logging."""
 
+import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
 import lockkeeper
 import pytest
-from support import LIMIT, Script
+from support import LIMIT, Script, is_free, never, pause
 
 PROGRAM = """
     runs = []
@@ -86,3 +87,22 @@ def test_self_repair_is_stored_only_if_declared(server, client, name, is_declare
     job = client.once(name, self_repairing=is_declared, **monthly)
     job.run(lambda _: None)
     assert ("self-repairing" in server.cli("once", "show", name)) == is_declared
+
+
+def test_paused_job_raises_and_holds_no_lock(server, client, other, name):
+    options = pause(server.cli, name)
+    once = lockkeeper.once(name, client=client, resolve=never, on_replay=never, **options)
+
+    @once
+    async def coroutine():
+        never(None)
+
+    for call in (
+        lambda: client.once(name, **options).run(never),
+        lambda: once(never)(None),
+        lambda: asyncio.run(coroutine()),
+    ):
+        with pytest.raises(lockkeeper.Paused) as raised:
+            call()
+        assert (raised.value.retryable, raised.value.outcome_unknown) == (False, False)
+        assert is_free(other, name)

@@ -137,6 +137,12 @@ class InputMismatch(Refused):
     code = "LK-OTHER-INPUT"
 
 
+class Paused(Refused):
+    """An operator has paused the job. The call ran nothing, and needs no retry."""
+
+    code = "LK-PAUSED"
+
+
 class RunInterrupted(LockkeeperError):
     """A run of the job has an unknown outcome.
 
@@ -189,6 +195,7 @@ _CLASSES: dict[str, type[LockkeeperError]] = {
         LockTimeout,
         NoQuorum,
         NoResult,
+        Paused,
         PermissionDenied,
         ProtocolError,
         Unavailable,

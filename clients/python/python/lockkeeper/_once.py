@@ -171,6 +171,8 @@ class OnceRequest:
         If `work` raises an exception, the key becomes interrupted. So it does if `work` returns
         after `cancel` or a revocation, unless it has called `attempt.done`. For an interrupted key,
         `run` raises `RunInterrupted`, or calls `resolve`, which returns `Done(result)` or `AGAIN`.
+
+        If an operator has paused the job, a call that would start a run raises `Paused`.
         """
         check_callback("work", work, allow_async=False)
         if resolve is not None:

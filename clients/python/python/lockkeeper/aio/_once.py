@@ -214,6 +214,8 @@ class OnceRequest:
         after a cancellation or a revocation, unless it has called `attempt.done`. For an
         interrupted key, `run` raises `RunInterrupted`, or calls `resolve`, which returns
         `Done(result)` or `AGAIN`.
+
+        If an operator has paused the job, a call that would start a run raises `Paused`.
         """
         check_callback("work", work, allow_async=True)
         if resolve is not None:
