@@ -53,8 +53,13 @@ record Failure(String message, LossReason loss, Supplier<LockkeeperException> fa
                     + " voters");
         }
         if (response instanceof Response.Refused refused) {
-            return refused.code() == Response.Refused.OVERLOADED ? unavailable(refused.message())
-                : new Failure(refused.message(), null, () -> new RefusedException(refused));
+            String message = refused.message();
+            return switch (refused.code()) {
+                case Response.Refused.OVERLOADED -> unavailable(message);
+                case Response.Refused.PAUSED ->
+                    new Failure(message, null, () -> new JobPausedException(message));
+                default -> new Failure(message, null, () -> new RefusedException(refused));
+            };
         }
         return unknown("unexpected response " + response.getClass().getSimpleName());
     }

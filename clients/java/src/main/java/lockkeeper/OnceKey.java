@@ -31,6 +31,20 @@ public final class OnceKey {
     }
 
     /**
+     * Checks that no pause prevents a new run for {@code time}, without the key's lock. A call that
+     * acquires the lock needs no such check.
+     *
+     * @throws JobPausedException if that run has not begun, and its time or the present is inside
+     *     a pause
+     */
+    public void checkPause(Instant time) throws InterruptedException {
+        Response.Once record = lock.record(timeout);
+        if (record != null) {
+            Pause.check(lock.name(), record, time.toEpochMilli());
+        }
+    }
+
+    /**
      * Returns when the attempt of {@code record} ended. Unless it completed, the time comes from
      * the server's lock history, and is absent if that history is off or incomplete.
      */

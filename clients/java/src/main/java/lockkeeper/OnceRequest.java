@@ -188,6 +188,7 @@ public final class OnceRequest {
      *
      * @throws OnceInterruptedException if the outcome of an earlier run is unknown, or the work
      *     returned after it was told to stop
+     * @throws JobPausedException if a new run is due, but an operator has paused the job
      * @throws WorkInterruptedException if the lock was lost during the work
      * @throws UnknownOutcomeException if the work completed, but its result may not be stored
      * @throws NoResultException if the job completed, but its result cannot be stored or read
@@ -240,6 +241,7 @@ public final class OnceRequest {
      * @return true if this call ran the work, and false if its scheduled time has begun elsewhere
      * @throws LockBusyException if the time has not begun, because an earlier run is in progress or
      *     the key's lock stayed held
+     * @throws JobPausedException if the time has not begun, and an operator has paused the job
      */
     public <E extends Exception> boolean runOrSkip(OnceRunnable<E> work)
             throws E, InterruptedException {
@@ -295,6 +297,7 @@ public final class OnceRequest {
      * Acquires the key's lock and returns the key's state. Close the returned value. If this method
      * throws, no work is due. It throws the errors of {@link LockRequest#acquire(Duration)}.
      *
+     * @throws JobPausedException if a new run is due, but an operator has paused the job
      * @throws RefusedException for example with {@code LK-OTHER-INPUT}
      * @throws NoResultException if the job completed, but its result has expired or is no {@code T}
      */
@@ -328,6 +331,7 @@ public final class OnceRequest {
         // The attempts that this call may have started but never returned to the caller.
         Set<Long> own = new HashSet<>();
         JobStart first = options.planner == null ? job.start(clock, again()) : new JobStart(null);
+        boolean wasDeleted = false;
         while (true) {
             Response response = options.lock.await(options.timeout == 0 ? 0 : timeLeft(start),
                 !own.isEmpty(), first);
@@ -353,6 +357,12 @@ public final class OnceRequest {
                     throw lost;
                 }
                 own.add(hold.token);
+            } catch (RefusedException refused) {
+                if (wasDeleted || !refused.code().equals("LK-NOT-FOUND")) {
+                    throw refused;
+                }
+                // The record was deleted between the response and its read, so the key is new.
+                wasDeleted = true;
             } finally {
                 if (!keepsLock) {
                     hold.session.release(hold, null);

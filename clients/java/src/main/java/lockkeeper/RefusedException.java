@@ -3,7 +3,7 @@ package lockkeeper;
 import java.util.Set;
 
 /** The cluster rejected the request without changing any state. {@link #code} gives the reason. */
-public final class RefusedException extends LockkeeperException {
+public sealed class RefusedException extends LockkeeperException permits JobPausedException {
     private static final long serialVersionUID = 1;
     private static final Set<String> CAPACITY_LIMITS = Set.of("waiters_per_lock", "holds_per_lock",
         "sessions", "open_requests", "once_bytes", "session_quota", "byte_quota");
@@ -15,12 +15,12 @@ public final class RefusedException extends LockkeeperException {
         super(codeOf(refused), "refused: " + refused.message());
     }
 
-    private RefusedException(String code, String message) {
-        super(code, "refused: " + message);
+    RefusedException(String code, String message) {
+        super(code, message);
     }
 
     static RefusedException lateCall(String message) {
-        return new RefusedException("LK-LATE-CALL", message);
+        return new RefusedException("LK-LATE-CALL", "refused: " + message);
     }
 
     @Override

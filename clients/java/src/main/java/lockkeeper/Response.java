@@ -30,10 +30,12 @@ interface Response {
         static final int OVERLOADED = 22;
         static final int OTHER_SCHEDULE = 26;
         static final int SUPERSEDED = 27;
+        static final int PAUSED = 30;
 
         /** Whether the rejection applies to all copies of the request. */
         boolean isFinal() {
-            return code >= 1 && code <= 19 && code != SILENT || code >= 25 && code <= 27;
+            return code >= 1 && code <= 19 && code != SILENT || code >= 25 && code <= 27
+                || code == PAUSED;
         }
 
         Refused withMessage(String text) {
@@ -71,7 +73,8 @@ interface Response {
 
     /** {@code result} is null if it has expired. {@code expression} is empty without a schedule. */
     record Once(long askedMs, byte[] result, String expression, String zone, long scheduledMs,
-            int state, byte[] input, Origin origin, OnceRecord view) implements Response {
+            int state, byte[] input, Origin origin, List<Pause> pauses, OnceRecord view)
+            implements Response {
         static final int RUNNING = 1;
         static final int DONE = 2;
         static final int REGISTERED = 4;

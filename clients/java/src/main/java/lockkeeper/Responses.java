@@ -4,7 +4,9 @@ import java.nio.ByteBuffer;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
 import java.time.Instant;
+import java.util.ArrayList;
 import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.Set;
 
@@ -56,10 +58,16 @@ final class Responses {
     private static Response once(ProtoMessage body) throws ProtoMessage.Malformed {
         ProtoMessage schedule = body.message(17);
         ProtoMessage origin = body.message(19);
+        List<Pause> pauses = new ArrayList<>();
+        for (ProtoMessage pause : body.messages(26)) {
+            pauses.add(new Pause(pause.number(1), pause.number(2)));
+        }
+
         return new Response.Once(body.number(3), body.has(11) ? body.message(11).bytes(1) : null,
             schedule.string(1), schedule.string(2), schedule.number(4), body.integer(2),
             body.bytes(10),
-            new Response.Origin(origin.number(1), origin.number(2), origin.number(3)), view(body));
+            new Response.Origin(origin.number(1), origin.number(2), origin.number(3)), pauses,
+            view(body));
     }
 
     private static OnceRecord view(ProtoMessage once) throws ProtoMessage.Malformed {

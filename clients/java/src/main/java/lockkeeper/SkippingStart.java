@@ -30,6 +30,10 @@ record SkippingStart(LockRequest lock, long scheduledMs, long timeout, Start sta
                     && (isRunning || record.isDone())) {
                 return new Begun.Done<>(null);
             }
+            if (record != null) {
+                Pause.check(lock.name(), record, scheduledMs);
+            }
+
             long left = timeout - (System.nanoTime() - first);
             if (isRunning || left <= 0) {
                 throw failure;

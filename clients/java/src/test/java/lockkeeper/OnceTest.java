@@ -378,6 +378,25 @@ class OnceTest extends ServerFixture {
         assertEquals("a", late.run(String.class, lease -> "a"));
     }
 
+    @Test
+    void aCallBeginsAgainIfItsCompletedRecordIsDeletedBeforeTheRead() throws Exception {
+        other.once(name).run(String.class, lease -> "a");
+        try (var proxy = new FaultProxy(server); var slow = proxy.client(PATIENT).connect()) {
+            OnceRequest job = slow.once(name);
+            // The planner runs just before the begin request is sent.
+            var call = new Task<>(() -> job.plannedBy(record -> {
+                record.ifPresent(completed -> proxy.holdReplies());
+                return Optional.of(job);
+            }).run(String.class, lease -> "b"));
+
+            TestServer.await(() -> proxy.heldReplies() > 0);
+            server.cli("once", "forget", name, "--yes");
+            proxy.heal();
+
+            assertEquals("b", call.get());
+        }
+    }
+
     private String runWithLostStart(boolean ownsWitness) throws Exception {
         try (var proxy = new FaultProxy(server)) {
             AtomicBoolean hasHeld = new AtomicBoolean();
