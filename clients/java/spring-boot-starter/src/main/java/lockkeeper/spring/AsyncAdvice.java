@@ -17,16 +17,16 @@ record AsyncAdvice(Instance instance) implements BeanPostProcessor {
 
     @Override
     public Object postProcessAfterInitialization(Object bean, String name) {
-        instance.poolThreads.observe(bean);
+        instance.pools.observe(bean);
 
         if (bean instanceof Advised proxy && !proxy.isFrozen()) {
             for (Advisor advisor : proxy.getAdvisors()) {
                 if (advisor instanceof AsyncAnnotationAdvisor async) {
                     int at = proxy.indexOf(async);
                     proxy.addAdvisor(at + 1, new DefaultPointcutAdvisor(async.getPointcut(),
-                        (MethodInterceptor) AsyncAdvice::receive));
+                        (MethodInterceptor) this::receive));
                     proxy.addAdvisor(at, new DefaultPointcutAdvisor(async.getPointcut(),
-                        (MethodInterceptor) this::send));
+                        (MethodInterceptor) invocation -> send(async, invocation)));
                 }
             }
         }
@@ -34,7 +34,10 @@ record AsyncAdvice(Instance instance) implements BeanPostProcessor {
     }
 
     /** Runs on the caller's thread. */
-    private Object send(MethodInvocation invocation) throws Throwable {
+    private Object send(AsyncAnnotationAdvisor async, MethodInvocation invocation)
+            throws Throwable {
+        instance.configuredExecutor.install(async, invocation);
+
         Run run = Frame.currentRun();
         for (JobRun owner : instance.runs) {
             if (owner.run == run) {
@@ -47,9 +50,9 @@ record AsyncAdvice(Instance instance) implements BeanPostProcessor {
     }
 
     /** Runs on the executor's thread. */
-    private static Object receive(MethodInvocation invocation) throws Throwable {
+    private Object receive(MethodInvocation invocation) throws Throwable {
         Object attribute = ((ProxyMethodInvocation) invocation).getUserAttribute(ATTRIBUTE);
-        return attribute instanceof AsyncCalls.Call call ? call.execute(invocation)
-            : invocation.proceed();
+        return instance.activity.execute(invocation, attribute instanceof AsyncCalls.Call call
+            ? () -> call.execute(invocation) : invocation::proceed);
     }
 }

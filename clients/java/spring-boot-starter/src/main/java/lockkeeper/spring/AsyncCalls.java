@@ -13,43 +13,42 @@ import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.BooleanSupplier;
+import java.util.stream.Collectors;
 import lockkeeper.spring.support.Frame;
 import org.aopalliance.intercept.MethodInvocation;
-import org.apache.commons.logging.Log;
-import org.apache.commons.logging.LogFactory;
 import org.springframework.util.ClassUtils;
 
 /** The {@code @Async} calls of one run. Its monitor guards the start and the end of each call. */
 final class AsyncCalls {
     /** A future that completes or is cancelled sends no signal, nor does a discarded task. */
     private static final long POLL_MS = 100;
-    private static final Log LOG = LogFactory.getLog(RunOnce.class);
 
     private final Instance instance;
     private final Frame frame;
     private final OwnPool pool;
+    private final StartWait startWait;
     private final Set<Call> pending = ConcurrentHashMap.newKeySet();
     private final Semaphore drained = new Semaphore(0);
     private final AtomicReference<IllegalStateException> failure = new AtomicReference<>();
     private volatile boolean isStopping;
     private volatile boolean wereStopped;
     private long count;
-    /** When a call was last submitted or running, by {@link System#nanoTime}. */
-    private long progressAt;
-    private boolean hasWarned;
+    /** Whether a call was submitted or has ended since the last poll. */
+    private boolean hasProgressed;
 
     /** Call this on the run's thread. */
     AsyncCalls(Instance instance, Frame frame) {
         this.instance = instance;
         this.frame = frame;
         pool = new OwnPool(instance, Thread.currentThread());
+        startWait = new StartWait(instance, pool, frame.run());
     }
 
     synchronized Call add(MethodInvocation invocation) {
         Call call = new Call(invocation);
         pending.add(call);
         count++;
-        progressAt = System.nanoTime();
+        hasProgressed = true;
         return call;
     }
 
@@ -66,6 +65,7 @@ final class AsyncCalls {
         BooleanSupplier stops =
             () -> wereStopped || Thread.currentThread().isInterrupted() || mustStop.getAsBoolean();
         boolean isInterrupted = false;
+        startWait.reset();
         try {
             while (true) {
                 synchronized (this) {
@@ -73,7 +73,7 @@ final class AsyncCalls {
                     if (pending.isEmpty()) {
                         return count;
                     }
-                    warnIfStalled();
+                    checkProgress();
                 }
 
                 isInterrupted |= Thread.interrupted();
@@ -85,13 +85,14 @@ final class AsyncCalls {
                 }
             }
         } finally {
+            startWait.reset();
             if (isInterrupted) {
                 Thread.currentThread().interrupt();
             }
         }
     }
 
-    /** Throws if a call has failed without a future, through which the method could know. */
+    /** Throws if a call never started, or failed without a future that could tell the method. */
     void requireNoFailure() {
         if (failure.get() != null) {
             throw failure.get();
@@ -111,16 +112,25 @@ final class AsyncCalls {
         }
     }
 
-    private void warnIfStalled() {
-        if (pending.stream().anyMatch(it -> it.thread != null || it.result != null)) {
-            progressAt = System.nanoTime();
-        } else if (!hasWarned
-                && System.nanoTime() - progressAt > instance.slowAsyncStart.toNanos()) {
-            hasWarned = true;
-            LOG.warn("The run of " + frame.run().key() + " is waiting for its @Async call of "
-                + pending.iterator().next().name() + ", which has not started. Its executor is "
-                + "busy or has discarded it. Give the executor more threads than it has runs, and "
-                + "make it reject calls with an exception");
+    /** Fails a stalled run. Its calls do not start if their executor reaches them later. */
+    private void checkProgress() {
+        if (hasProgressed || pending.stream().anyMatch(Call::hasStarted)) {
+            hasProgressed = false;
+            startWait.reset();
+            return;
+        }
+        if (!startWait.isStalled(
+                pending.stream().map(it -> it.executor).collect(Collectors.toSet()))) {
+            return;
+        }
+
+        var cause = new RejectedExecutionException("its executor started no @Async call for "
+            + startWait.limit.toSeconds() + " s. If runs occupy all its threads, use a "
+            + "ThreadPoolTaskExecutor bean, or give the calls another executor. If it is busy with "
+            + "other tasks, raise the timeout of @RunOnce");
+        for (Call call : List.copyOf(pending)) {
+            call.fail("did not run", cause);
+            call.end();
         }
     }
 
@@ -148,6 +158,7 @@ final class AsyncCalls {
     /** One call, from its submission until its work has ended. */
     final class Call {
         private final Method method;
+        private final String executor;
         /** Only the executor's task keeps the invocation reachable. */
         private final WeakReference<MethodInvocation> task;
         /** The future that the caller received, or null. A plain future is also the task. */
@@ -161,6 +172,7 @@ final class AsyncCalls {
 
         private Call(MethodInvocation invocation) {
             method = invocation.getMethod();
+            executor = AsyncActivity.executorOf(invocation);
             task = new WeakReference<>(invocation);
         }
 
@@ -210,7 +222,7 @@ final class AsyncCalls {
         private void finish(Object value, boolean isInterrupted) {
             synchronized (AsyncCalls.this) {
                 thread = null;
-                progressAt = System.nanoTime();
+                hasProgressed = true;
                 // A caller that cancels its own call has decided to do without it.
                 if (isInterrupted && !isCancelled()) {
                     wereStopped = true;
@@ -242,6 +254,10 @@ final class AsyncCalls {
             } else if (result == null && !(retained instanceof CompletableFuture)) {
                 retained = null;
             }
+        }
+
+        private boolean hasStarted() {
+            return thread != null || result != null;
         }
 
         private boolean isCancelled() {

@@ -28,14 +28,16 @@ final class Instance implements ApplicationListener<ContextClosedEvent>, Ordered
     final BatchJobs batch;
     final Transactions transactions;
     final ClusterClock clock = new ClusterClock();
-    final PoolThreads poolThreads = new PoolThreads();
+    final ThreadPools pools;
+    final AsyncActivity activity;
+    final ConfiguredExecutor configuredExecutor = new ConfiguredExecutor(this);
     /** What to do when the shutdown begins. */
     final Set<Runnable> onClose = ConcurrentHashMap.newKeySet();
     /** The runs that are in progress. */
     final Set<JobRun> runs = ConcurrentHashMap.newKeySet();
     /** The latest time that this instance has begun, by key. */
     final Map<String, Instant> ownTimes = new ConcurrentHashMap<>();
-    /** An executor does not reveal whether a call is queued or lost, so a long wait is logged. */
+    /** How long each run waits for an {@code @Async} call to start, whatever its timeout. */
     volatile Duration slowAsyncStart = Duration.ofMinutes(1);
 
     private final Supplier<Lockkeeper> client;
@@ -44,6 +46,8 @@ final class Instance implements ApplicationListener<ContextClosedEvent>, Ordered
     Instance(ApplicationContext context, BatchJobs batch) {
         this.context = context;
         this.batch = batch;
+        pools = new ThreadPools(context);
+        activity = new AsyncActivity(pools);
         transactions = new Transactions(context.getEnvironment()
             .getProperty("lockkeeper.allow-outer-transaction", Boolean.class, false));
         // An advisor is created before the other beans.

@@ -7,9 +7,11 @@ import java.util.Collections;
 import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.Set;
 import java.util.concurrent.atomic.AtomicBoolean;
 import lockkeeper.AttemptLease;
 import lockkeeper.ClientClosedException;
+import lockkeeper.JobPausedException;
 import lockkeeper.LockBusyException;
 import lockkeeper.LockkeeperException;
 import lockkeeper.NoResultException;
@@ -48,6 +50,8 @@ final class JobCall {
     /** The schedule of the latest plan. */
     private Schedule schedule;
     private boolean changesSchedule;
+    /** The warning of a schedule change that is still to be logged, or null. */
+    private String changeWarning;
     private boolean needsClock;
     private boolean isSkewCorrectable = true;
     /** Whether the thread's interrupt flag was cleared until the outcome is recorded. */
@@ -82,16 +86,31 @@ final class JobCall {
             } else {
                 callWithRetries();
             }
+        } catch (JobPausedException paused) {
+            // The method's own call of another job can throw this too.
+            if (hasStarted.get()) {
+                throw paused;
+            }
+            skip(paused);
+            return;
         } catch (InterruptedException | ClientClosedException error) {
             if (hasStarted.get() || !instance.isClosing() || tick.kind == Tick.Kind.DIRECT) {
                 throw error;
             }
         } finally {
             instance.onClose.remove(endWait);
+            logScheduleChange();
         }
         if (!hasStarted.get()) {
             LOG.debug("Skipped " + job.name() + ", because this scheduled time has already begun");
         }
+    }
+
+    /** A paused call has changed nothing. A rate or a delay makes its next call a period later. */
+    private void skip(JobPausedException paused) {
+        LOG.info("Skipped " + job.name() + ": " + paused.getMessage());
+        changeWarning = null;
+        planCallAfter(tick.moment(clock));
     }
 
     private void callWithRetries() throws Exception {
@@ -152,11 +171,30 @@ final class JobCall {
         }
         Instant time = time();
         boolean hasBegun = hasRun() && !time.isAfter(record.time());
+        if (!hasBegun) {
+            key.checkPause(time);
+        }
+
         if (job.takesOver() && (isStrict || isRunning() && hasBegun && mayRepeat())) {
-            run(request.plannedBy(this::plan));
+            standBy();
         } else if (isRunning() ? isStrict && !hasBegun
                 : !hasBegun || record.state() != OnceRecord.State.COMPLETED) {
             throw busy;
+        }
+    }
+
+    /** Waits for the lock. Its holder may in turn be waiting for a thread of this pool. */
+    private void standBy() throws Exception {
+        Set<Thread> waiting = instance.activity.waiting;
+        Thread thread = Thread.currentThread();
+        waiting.add(thread);
+        try {
+            run(request.plannedBy(current -> {
+                waiting.remove(thread);
+                return plan(current);
+            }));
+        } finally {
+            waiting.remove(thread);
         }
     }
 
@@ -253,6 +291,7 @@ final class JobCall {
 
     private String work(AttemptLease lease) throws Exception {
         hasStarted.set(true);
+        logScheduleChange();
         Instant time = lease.scheduledAt().orElse(tick.moment(clock));
         boolean isUnfinished = hasRun() && record.state() != OnceRecord.State.COMPLETED;
         boolean followsFailure = isUnfinished && tick.kind != Tick.Kind.DIRECT
@@ -266,15 +305,20 @@ final class JobCall {
             Run run = new Run(job.name(), job.timeout(), lease, time, unfinished, followsFailure);
             new JobRun(instance, run).run(job, invocation);
         } finally {
-            if (job.cadence() instanceof Interval interval) {
-                tick.nextDue = (interval.isDelay() ? clock.now() : time).plus(interval.period());
-            }
+            planCallAfter(time);
         }
 
         // The run has marked its lease if it stopped early. Any other interrupt came too late.
         String result = instance.owner();
         isInterruptDeferred = Thread.interrupted() && lease.isHeld();
         return result;
+    }
+
+    /** Tells the scheduler of a rate or a delay that the call for {@code time} has ended. */
+    private void planCallAfter(Instant time) {
+        if (job.cadence() instanceof Interval interval) {
+            tick.nextDue = (interval.isDelay() ? clock.now() : time).plus(interval.period());
+        }
     }
 
     /** A new expression is a deliberate change, but a host's default zone may be an accident. */
@@ -289,11 +333,18 @@ final class JobCall {
                 + "default time zones; set the zone of @Scheduled", refused);
         }
         if (!isSameZone || !record.expression().equals(schedule.expression())) {
-            LOG.warn("Changing the schedule of " + job.name() + " from \"" + record.expression()
-                + "\" (" + record.zone() + ") to " + schedule);
+            changeWarning = "Changing the schedule of " + job.name() + " from \""
+                + record.expression() + "\" (" + record.zone() + ") to " + schedule;
         }
         changesSchedule = true;
         return true;
+    }
+
+    private void logScheduleChange() {
+        if (changeWarning != null) {
+            LOG.warn(changeWarning);
+            changeWarning = null;
+        }
     }
 
     private boolean hasRun() {

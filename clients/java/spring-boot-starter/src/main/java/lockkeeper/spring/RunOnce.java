@@ -12,7 +12,8 @@ import java.lang.annotation.Target;
  * is interrupted if the lock is lost. {@link CurrentLock} has the fencing token.
  *
  * <p>The run includes the method's {@code @Async} calls and the Spring Batch jobs in {@link #jobs},
- * and completes only if they do.
+ * and completes only if they do. While an operator has paused the job, calls start no new run, and
+ * return normally.
  *
  * <p>All text attributes can contain <code>${...}</code> placeholders.
  */
@@ -23,7 +24,10 @@ public @interface RunOnce {
     /** The job's key. It must stay the same across deployments. */
     String value();
 
-    /** How long a call waits for the servers, or for a holder that has not started a run. */
+    /**
+     * How long a call waits for the servers, or for a holder that has not started a run. A value
+     * above 1 minute also extends the wait for an executor that starts no {@code @Async} call.
+     */
     String timeout() default "30s";
 
     /** The time after which the method is interrupted. The default is no limit. */

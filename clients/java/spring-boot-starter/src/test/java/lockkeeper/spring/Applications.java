@@ -3,6 +3,10 @@ package lockkeeper.spring;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import ch.qos.logback.classic.Level;
+import ch.qos.logback.classic.Logger;
+import ch.qos.logback.classic.spi.ILoggingEvent;
+import ch.qos.logback.core.AppenderBase;
 import java.time.Instant;
 import java.time.ZoneOffset;
 import java.time.ZonedDateTime;
@@ -19,6 +23,7 @@ import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.api.function.Executable;
+import org.slf4j.LoggerFactory;
 import org.springframework.beans.factory.DisposableBean;
 import org.springframework.boot.Banner;
 import org.springframework.boot.WebApplicationType;
@@ -33,6 +38,7 @@ import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.annotation.EnableTransactionManagement;
 import org.springframework.transaction.support.AbstractPlatformTransactionManager;
 import org.springframework.transaction.support.DefaultTransactionStatus;
+import org.springframework.util.function.ThrowingConsumer;
 
 /** Starts instances of an application against one real server. */
 @Timeout(120)
@@ -149,6 +155,29 @@ abstract class Applications {
         CompletableFuture.runAsync(call, task -> new Thread(task).start());
         started.await();
         return finish;
+    }
+
+    /** Returns the lines that jobs log during {@code action}, which receives the same list. */
+    static List<String> logOf(ThrowingConsumer<List<String>> action) throws Exception {
+        List<String> lines = new CopyOnWriteArrayList<>();
+        var appender = new AppenderBase<ILoggingEvent>() {
+            @Override
+            protected void append(ILoggingEvent event) {
+                lines.add(event.toString());
+            }
+        };
+        appender.start();
+        Logger logger = (Logger) LoggerFactory.getLogger(RunOnce.class);
+        logger.setLevel(Level.INFO);
+        logger.addAppender(appender);
+
+        try {
+            action.acceptWithException(lines);
+            return lines;
+        } finally {
+            logger.detachAppender(appender);
+            logger.setLevel(null);
+        }
     }
 
     static void await(Callable<Boolean> condition) throws Exception {

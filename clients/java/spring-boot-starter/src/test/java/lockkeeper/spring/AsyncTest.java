@@ -6,10 +6,6 @@ import static org.junit.jupiter.api.Assertions.assertInstanceOf;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
-import ch.qos.logback.classic.Level;
-import ch.qos.logback.classic.Logger;
-import ch.qos.logback.classic.spi.ILoggingEvent;
-import ch.qos.logback.core.AppenderBase;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
@@ -30,11 +26,12 @@ import lockkeeper.WorkInterruptedException;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
-import org.slf4j.LoggerFactory;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.core.task.AsyncTaskExecutor;
+import org.springframework.core.task.support.TaskExecutorAdapter;
 import org.springframework.scheduling.annotation.Async;
+import org.springframework.scheduling.annotation.AsyncConfigurer;
 import org.springframework.scheduling.annotation.EnableAsync;
 import org.springframework.scheduling.annotation.Scheduled;
 import org.springframework.scheduling.concurrent.ConcurrentTaskExecutor;
@@ -60,7 +57,7 @@ class AsyncTest extends Applications {
         }
 
         @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce("nightly")
+        @RunOnce(value = "nightly", timeout = "${timeout:30s}")
         @Transactional
         public void run() throws Exception {
             events.work.call();
@@ -114,6 +111,56 @@ class AsyncTest extends Applications {
             return new ConcurrentTaskExecutor(
                 Executors.newScheduledThreadPool(1, Thread.ofPlatform().daemon().factory()));
         }
+    }
+
+    /** Creates a pool that is no bean, as the Javadoc of {@link EnableAsync} does. */
+    static class ConfiguredPool implements AsyncConfigurer {
+        private boolean isCreated;
+
+        @Override
+        public Executor getAsyncExecutor() {
+            assertFalse(isCreated);
+            isCreated = true;
+
+            var executor = new ThreadPoolTaskExecutor();
+            executor.setDaemon(true);
+            executor.initialize();
+            return executor;
+        }
+    }
+
+    static class ConfiguredJdkPool implements AsyncConfigurer {
+        @Override
+        public Executor getAsyncExecutor() {
+            return Executors.newFixedThreadPool(1, Thread.ofPlatform().daemon().factory());
+        }
+    }
+
+    /** Reveals neither its thread nor its queue. */
+    static class HiddenPool {
+        @Bean
+        TaskExecutorAdapter taskExecutor() {
+            return new TaskExecutorAdapter(
+                Executors.newSingleThreadExecutor(Thread.ofPlatform().daemon().factory()));
+        }
+
+        @Bean
+        ThreadPoolTaskScheduler taskScheduler() {
+            return new ThreadPoolTaskScheduler();
+        }
+    }
+
+    static class PoolWithStandby {
+        @Bean
+        static ThreadPoolTaskExecutor taskExecutor() {
+            var executor = new ThreadPoolTaskExecutor();
+            executor.setCorePoolSize(2);
+            return executor;
+        }
+
+        @Scheduled(cron = "${cron}", zone = "UTC")
+        @RunOnce(value = "other", takeOver = true)
+        public void standBy() { }
     }
 
     static class Discarding {
@@ -174,7 +221,8 @@ class AsyncTest extends Applications {
     }
 
     @ParameterizedTest
-    @ValueSource(classes = {Pool.class, OnlyScheduler.class, JdkPool.class, AdaptedJdkPool.class})
+    @ValueSource(classes = {Pool.class, OnlyScheduler.class, JdkPool.class, AdaptedJdkPool.class,
+        ConfiguredPool.class, ConfiguredJdkPool.class})
     void aRunThatOccupiesItsExecutorDoesNotWaitForItself(Class<?> executor) throws Exception {
         startWith(executor);
         events.work = () -> {
@@ -183,7 +231,11 @@ class AsyncTest extends Applications {
         };
 
         var run = new FutureTask<>(this::callJob);
-        instance.getBean("taskExecutor", Executor.class).execute(run);
+        if (instance.containsBean("taskExecutor")) {
+            instance.getBean("taskExecutor", Executor.class).execute(run);
+        } else {
+            send(Executors.callable(run));
+        }
         run.get();
 
         assertEquals(List.of("commit, held: true", "first", "second"), events.all);
@@ -251,38 +303,68 @@ class AsyncTest extends Applications {
         assertEquals(OnceRecord.State.FAILED, outcome());
     }
 
+    @Test
+    void aRunThatBlocksAHiddenPoolFailsWithoutItsCalls() throws Exception {
+        startImpatientWith(HiddenPool.class);
+        events.work = () -> send(() -> events.all.add("sent"));
+
+        Throwable failure = failureOf(mailer.query(this::callJob));
+        mailer.query(() -> null).get();
+
+        assertTrue(failure.getMessage().contains("Mailer.send did not run"), failure::toString);
+        assertTrue(failure.getCause().getMessage().contains("ThreadPoolTaskExecutor bean"));
+        assertFalse(events.all.contains("sent"));
+        assertEquals(OnceRecord.State.FAILED, outcome());
+    }
+
     @ParameterizedTest
-    @ValueSource(classes = {Pool.class, Discarding.class})
-    void aRunWarnsOfACallThatDoesNotStart(Class<?> executor) throws Exception {
-        startWith(executor);
-        instance.getBean(Instance.class).slowAsyncStart = Duration.ZERO;
-        var warning = new CompletableFuture<String>();
-        var appender = new AppenderBase<ILoggingEvent>() {
-            @Override
-            protected void append(ILoggingEvent event) {
-                warning.complete(event.getFormattedMessage());
-            }
-        };
-        appender.start();
-        Logger logger = (Logger) LoggerFactory.getLogger(RunOnce.class);
-        logger.setLevel(Level.WARN);
-        logger.addAppender(appender);
-
-        try {
+    @ValueSource(classes = {Pool.class, HiddenPool.class})
+    void aRunWaitsForAnExecutorThatIsSeenToBeBusy(Class<?> executor) throws Exception {
+        startImpatientWith(executor);
+        if (executor == Pool.class) {
+            instance.getBean(ThreadPoolTaskExecutor.class).execute(gate::join);
+        } else {
             send(gate::get);
-            var kept = new CompletableFuture<Future<?>>();
-            Future<?> run = run(() -> kept.complete(call("future")));
-
-            assertTrue(warning.get().matches("The run of nightly .*Mailer.query, which has not "
-                + "started.*more threads.*"), warning.get());
-            assertFalse(run.isDone());
-            kept.get().cancel(false);
-            run.get();
-        } finally {
-            gate.complete(null);
-            logger.detachAppender(appender);
-            logger.setLevel(null);
         }
+
+        assertWarnsAndKeepsWaiting(task -> Thread.ofPlatform().daemon().start(task));
+    }
+
+    @Test
+    void aRunOnAnotherPoolWaitsForAHiddenQueue() throws Exception {
+        startImpatientWith(HiddenPool.class);
+        instance.getBean("taskExecutor", Executor.class).execute(gate::join);
+
+        assertWarnsAndKeepsWaiting(instance.getBean(ThreadPoolTaskScheduler.class));
+    }
+
+    @ParameterizedTest
+    @ValueSource(booleans = {true, false})
+    void aRunDoesNotWaitForAStandbyInItsPool(boolean isStandbyFirst) throws Exception {
+        startImpatientWith(PoolWithStandby.class);
+        var pool = instance.getBean(ThreadPoolTaskExecutor.class);
+        var submitted = new CompletableFuture<Void>();
+        events.work = () -> {
+            send(() -> events.all.add("sent"));
+            return submitted.complete(null);
+        };
+
+        try (var _ = server.newClient().lock("other").acquire()) {
+            pool.submit(() -> {
+                (isStandbyFirst ? CompletableFuture.completedFuture(null) : submitted).join();
+                instance.getBean(PoolWithStandby.class).standBy();
+            });
+            await(() -> !isStandbyFirst || !instance.getBean(Instance.class).activity.waiting
+                .isEmpty());
+            Future<?> run = pool.submit(this::callJob);
+
+            if (isStandbyFirst) {
+                run.get();
+            } else {
+                assertTrue(failureOf(run).getMessage().contains("did not run"));
+            }
+        }
+        assertEquals(isStandbyFirst, events.all.contains("sent"));
     }
 
     @ParameterizedTest
@@ -345,8 +427,34 @@ class AsyncTest extends Applications {
     }
 
     private void startWith(Class<?> executor) {
-        instance = start(List.of(Job.class, Mailer.class, executor), cron);
+        startWith(executor, "30s");
+    }
+
+    private void startWith(Class<?> executor, String timeout) {
+        instance = start(List.of(Job.class, Mailer.class, executor), cron, "timeout=" + timeout);
         mailer = instance.getBean(Mailer.class);
+    }
+
+    /** Its runs consider an executor stalled after their first few polls. */
+    private void startImpatientWith(Class<?> executor) {
+        startWith(executor, "1ms");
+        instance.getBean(Instance.class).slowAsyncStart = Duration.ZERO;
+    }
+
+    /** Starts a run whose call is queued behind {@link #gate}. */
+    private void assertWarnsAndKeepsWaiting(Executor starter) throws Exception {
+        events.work = () -> send(() -> events.all.add("sent"));
+        var run = new FutureTask<>(this::callJob);
+
+        List<String> lines = logOf(log -> {
+            starter.execute(run);
+            await(() -> !log.isEmpty() || run.isDone());
+            gate.complete(null);
+            run.get();
+        });
+
+        assertTrue(lines.getFirst().contains("nightly is waiting for @Async"), lines::toString);
+        assertTrue(events.all.contains("sent"));
     }
 
     private Object callJob() throws Exception {
