@@ -15,6 +15,7 @@ mod contention;
 mod etcd;
 mod interoperation;
 mod native;
+mod pauses;
 mod scenarios;
 mod schedules;
 mod service;

@@ -8,6 +8,7 @@ use lockkeeper_test_support::zookeeper::ZooKeeper;
 
 use crate::interoperation::released;
 use crate::native::LOCKKEEPER;
+use crate::pauses::share_a_paused_job;
 use crate::service::{Service, command};
 
 /// Returns a daily schedule whose latest time was an hour ago.
@@ -80,10 +81,14 @@ fn released_interval_client_cannot_remove_a_schedule_on_lockkeeper() {
 #[test]
 fn released_interval_client_shares_a_scheduled_key_on_etcd() {
     let service = crate::etcd::Etcd::start();
-    share_a_key(&service.url("holder", &service.servers().ports));
+    let [url, other] = ["holder", "waiter"].map(|it| service.url(it, &service.servers().ports));
+    share_a_key(&url);
+    share_a_paused_job((LOCKKEEPER.as_ref(), &other), (&released(), &url));
 }
 
 #[test]
 fn released_interval_client_shares_a_scheduled_key_on_zookeeper() {
-    share_a_key(&ZooKeeper::start("", "-Dzookeeper.extendedTypesEnabled=true").url());
+    let server = ZooKeeper::start("", "-Dzookeeper.extendedTypesEnabled=true");
+    share_a_key(&server.url());
+    share_a_paused_job((LOCKKEEPER.as_ref(), &server.url()), (&released(), &server.url()));
 }

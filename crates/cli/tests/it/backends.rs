@@ -1,5 +1,7 @@
 //! Tests the CLI with the etcd and Consul backends.
 
+mod pauses;
+
 use std::fs;
 use std::io::Read;
 use std::net::TcpListener;
@@ -7,6 +9,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use lockkeeper_test_support::etcd::Etcd;
+use lockkeeper_test_support::znodes::Znodes;
 use lockkeeper_test_support::zookeeper::ZooKeeper;
 use rustix::process::Signal;
 
@@ -135,13 +138,40 @@ fn backend_warnings_are_printed_when_the_url_is_in_a_configuration_file() {
 }
 
 #[test]
-fn jobs_on_etcd_can_be_registered_checked_and_resolved() {
-    check_operator_commands(&Etcd::start().url());
+fn jobs_on_etcd_can_be_registered_checked_resolved_and_paused() {
+    let etcd = Etcd::start();
+    check_operator_commands(&etcd.url());
+
+    let etcdctl = |line: &str| {
+        let finished = Finished::run(&mut etcd.etcdctl(&Vec::from_iter(line.split(' '))));
+        finished.assert(0, &[]);
+        finished.stdout
+    };
+    pauses::check(&pauses::Store {
+        url: &etcd.url(),
+        address: &etcd.address(),
+        count: &|| etcdctl("get --prefix --keys-only lockkeeper-once/").matches("\tpauses").count(),
+        damage: &|key| drop(etcdctl(&format!("put lockkeeper-once/{key}\tpauses x"))),
+        delete_record: &|key| drop(etcdctl(&format!("del lockkeeper-once/{key}"))),
+    });
 }
 
 #[test]
-fn jobs_on_zookeeper_can_be_registered_checked_and_resolved() {
-    check_operator_commands(&ZooKeeper::start("", "").url());
+fn jobs_on_zookeeper_can_be_registered_checked_resolved_and_paused() {
+    let server = ZooKeeper::start("", "");
+    check_operator_commands(&server.url());
+
+    let znodes = || Znodes::connect(server.port());
+    pauses::check(&pauses::Store {
+        url: &server.url(),
+        address: &format!("127.0.0.1:{}", server.port()),
+        count: &|| znodes().children("/lockkeeper-once").concat().matches("%pauses-").count(),
+        damage: &|key| znodes().set(&format!("/lockkeeper-once/%pauses-{key}"), b"x"),
+        // Release 0.5.0 would delete the znode, and a tombstone is equivalent.
+        delete_record: &|key| {
+            znodes().set(&format!("/lockkeeper-once/{key}"), br#"{"deleted":true}"#);
+        },
+    });
 }
 
 fn check_operator_commands(url: &str) {

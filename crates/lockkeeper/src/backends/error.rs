@@ -38,10 +38,6 @@ pub(crate) enum BackendError {
     TtlTooLong { message: String, max_ms: u64 },
     /// The backend does not support the call.
     #[error("{0}")]
-    #[cfg_attr(
-        not(any(test, feature = "consul")),
-        expect(dead_code, reason = "etcd and ZooKeeper support every call")
-    )]
     Unsupported(String),
 }
 

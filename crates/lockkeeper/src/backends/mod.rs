@@ -218,11 +218,13 @@ pub(crate) trait Backend: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    /// Reads the run-once record for a lock.
+    /// Reads the run-once record for a lock, and its pauses. `seems_one_time` lets the backend read
+    /// the pauses only if the record proves to be recurring.
     fn read(
         &self,
         session: u64,
         lock: &str,
+        seems_one_time: bool,
     ) -> impl Future<Output = Result<Stored, BackendError>> + Send;
     /// Returns whether a record's retention of `keep_ms` had elapsed, on the backend's clock, when
     /// the holder `spec` joined the queue. A backend that deletes such records itself may say no.
@@ -234,8 +236,8 @@ pub(crate) trait Backend: Send + Sync + 'static {
         false
     }
     /// Writes the run-once record, provided that the entry that received `token` still exists and
-    /// the record is unchanged since it was read. With `dequeues`, the same transaction removes the
-    /// entry. Returns whether the record was written.
+    /// the record and its pauses are unchanged since they were read. With `dequeues`, the same
+    /// transaction removes the entry. Returns whether the record was written.
     fn write(
         &self,
         spec: &EntrySpec,
@@ -243,6 +245,16 @@ pub(crate) trait Backend: Send + Sync + 'static {
         stored: Stored,
         dequeues: bool,
     ) -> impl Future<Output = Result<bool, BackendError>> + Send;
+    /// Replaces or deletes a job's pauses, provided that its record exists and the pauses are
+    /// unchanged since `stored` was read. Returns whether they were written.
+    fn write_pauses(
+        &self,
+        _lock: &str,
+        _stored: &Stored,
+        _pauses: Option<&[u8]>,
+    ) -> impl Future<Output = Result<bool, BackendError>> + Send {
+        async { Err(BackendError::Unsupported("this backend cannot pause jobs".to_owned())) }
+    }
     /// Reads the next page of the run-once records whose names start with `prefix` and sort after
     /// `after`.
     fn records(
@@ -305,6 +317,21 @@ pub(crate) struct Stored {
     /// The state of the record's znode when it was read.
     #[cfg(feature = "zookeeper")]
     znode: zookeeper::RecordZnode,
+    pub(crate) pauses: StoredPauses,
+}
+
+/// The serialized pauses of a job, and what a write of its record does with them.
+#[derive(Debug, Default)]
+#[cfg_attr(not(feature = "zookeeper"), expect(dead_code, reason = "etcd needs fewer fields"))]
+pub(crate) struct StoredPauses {
+    /// The serialized pauses, or `None` if there are none.
+    pub(crate) value: Option<Vec<u8>>,
+    /// Whether an operator can have paused the job since the read.
+    pub(crate) may_change: bool,
+    /// Whether the write keeps the pauses. Otherwise, it deletes them.
+    pub(crate) are_kept: bool,
+    /// The paths of the znodes that identify this value. Listings leave this empty.
+    pub(crate) stamps: Vec<String>,
 }
 
 /// A session's ID and secret.

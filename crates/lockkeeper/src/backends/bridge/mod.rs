@@ -17,6 +17,7 @@ mod binding;
 mod holding;
 mod limits;
 mod operator;
+mod pauses;
 mod peer;
 mod queries;
 mod records;

@@ -68,7 +68,7 @@ impl<E: Backend> Shared<E> {
     ) -> Result<Body, BackendError> {
         // This request also names keys that have never run, and their locks must stay untouched.
         let is_expired = request.resolution == Some(Resolution::Expired(true));
-        if is_expired && self.backend.read(session, &request.name).await?.value.is_none() {
+        if is_expired && self.backend.read(session, &request.name, true).await?.value.is_none() {
             let (code, why) = no_record();
             return Ok(rejection(code, format!("lock {:?}: {why}", request.name)));
         }
@@ -171,8 +171,8 @@ impl<E: Backend> Shared<E> {
             return Ok(rejection(Code::Busy, why));
         };
 
-        let mut holder = Holder { spec, token, shortened: None };
-        let stored = self.backend.read(spec.session, &spec.lock).await?;
+        let mut holder = Holder { spec, token, shortened: None, is_ending: false };
+        let stored = self.backend.read(spec.session, &spec.lock, false).await?;
         let rule = |found| rule(found, token);
         let (code, why) = match self.change(&mut holder, stored, true, rule).await? {
             Changed::Done { .. } => return Ok(Body::Done(native::Done {})),

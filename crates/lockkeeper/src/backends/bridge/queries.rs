@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockkeeper_types::once::conversions;
 use lockkeeper_wire::native::{self, refused::Code, request::Body as RequestBody, response::Body};
 use prost::Message;
 use tokio::time::Instant;
 
 use super::responses::{error_response, hold, now_ms, rejection, status, unsupported};
 use super::{Shared, operator};
-use crate::backends::once::Record;
+use crate::backends::once::{Record, Rejection};
 use crate::backends::{Backend, BackendError, EntrySpec, LockQueue, Stored, queue};
 
 /// How long a failed query is retried if its caller can retry, too. The limit is short because a
@@ -44,7 +45,13 @@ impl<E: Backend> Shared<E> {
                 let rule = |found, _| operator::forget(found, forget.if_token);
                 self.change_as_operator(&forget.name, rule).await
             }
-            RequestBody::ResolveOnce(request) => self.resolve(session, request).await,
+            RequestBody::ResolveOnce(request) => match conversions::pause_change(request) {
+                Some(change) => {
+                    let attempt = || self.change_pauses(session, &request.name, change);
+                    self.retry_for(self.ttl, attempt).await
+                }
+                None => self.resolve(session, request).await,
+            },
             other => Ok(unsupported::<E>(other)),
         };
         response.unwrap_or_else(error_response)
@@ -58,7 +65,7 @@ impl<E: Backend> Shared<E> {
         begin: &native::BeginOnce,
     ) -> Option<native::Once> {
         let read = async || {
-            let stored = self.backend.read(spec.session, &spec.lock).await.ok()?;
+            let stored = self.backend.read(spec.session, &spec.lock, true).await.ok()?;
             Record::parse(stored.value.as_deref()).ok()?.replay(&spec.lock, begin, now_ms())
         };
         // A new key, which is the common case, needs no synchronization.
@@ -72,8 +79,8 @@ impl<E: Backend> Shared<E> {
 
     async fn get_once(&self, session: u64, name: &str) -> Result<Body, BackendError> {
         self.backend.sync(session).await?;
-        let stored = self.backend.read(session, name).await?;
-        let record = match Record::parse(stored.value.as_deref()) {
+        let stored = self.backend.read(session, name, false).await?;
+        let record = match parse(&stored) {
             Ok(record) => record,
             Err((code, why)) => return Ok(rejection(code, format!("lock {name:?}: {why}"))),
         };
@@ -136,7 +143,7 @@ impl<E: Backend> Shared<E> {
             let count = page.records.len();
             for (scanned, (name, stored)) in (1..).zip(page.records) {
                 let mut was_slow = false;
-                match Record::parse(stored.value.as_deref()) {
+                match parse(&stored) {
                     Ok(record) if request.expired != is_expired::<E>(&record, &stored) => {}
                     Ok(record) => {
                         was_slow = record.entry_names().is_some();
@@ -223,6 +230,10 @@ impl<E: Backend> Shared<E> {
             }
         }
     }
+}
+
+fn parse(stored: &Stored) -> Result<Record, Rejection> {
+    Record::parse(stored.value.as_deref())?.with_pauses(stored.pauses.value.as_deref())
 }
 
 /// Whether a query treats a record as absent. It has only this machine's clock to go by.

@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 use super::responses::{error_response, now_ms, rejection};
 use super::{Session, Shared, space};
 use crate::backends::once::{Record, Rejection, Verdict, Worker};
-use crate::backends::{Backend, BackendError, EntrySpec, Stored};
+use crate::backends::{Backend, BackendError, EntrySpec, Stored, StoredPauses};
 use crate::views::Mode;
 
 /// The task that handles a lock holder's most recent run-once request.
@@ -37,6 +37,8 @@ pub(super) struct Holder<'a> {
     pub(super) spec: &'a EntrySpec,
     pub(super) token: u64,
     pub(super) shortened: Option<Shortened>,
+    /// Whether the request records an outcome, which not even damaged pauses may prevent.
+    pub(super) is_ending: bool,
 }
 
 /// What is stored for a key.
@@ -119,10 +121,11 @@ pub(super) fn handle_request<E: Backend>(
             return shortened;
         }
 
-        let mut holder = Holder { spec: &spec, token, shortened };
+        let is_ending = matches!(request, RequestBody::EndOnce(_));
+        let mut holder = Holder { spec: &spec, token, shortened, is_ending };
         let mut replay = None;
         let response = record(&shared, &mut holder, &request, may_release, &mut replay).await;
-        if !matches!(request, RequestBody::EndOnce(_)) {
+        if !is_ending {
             shared.count_run(spec.session, token);
         }
         if let Some(response) = response {
@@ -165,7 +168,7 @@ async fn record<E: Backend>(
         may_have_released |= releases;
 
         let attempt = async {
-            let read = shared.backend.read(spec.session, &spec.lock);
+            let read = shared.backend.read(spec.session, &spec.lock, spec.is_first_use);
             let (stored, shortage) = join(read, shared.shortage(spec.session)).await;
             let rule = |found: Found| {
                 let record = found.current()?;
@@ -244,12 +247,14 @@ impl<E: Backend> Shared<E> {
         let shortened = shortened.filter(|it| stored.value.as_ref() == Some(&it.stored));
         let value = shortened.map(|it| &it.whole[..]).or(stored.value.as_deref());
         let has_expired = |keep_ms| self.backend.has_expired(spec, &stored, keep_ms);
-        let found = match Record::parse(value) {
+        let pauses = stored.pauses.value.as_deref().filter(|_| !holder.is_ending);
+        let found = match Record::parse(value).and_then(|record| record.with_pauses(pauses)) {
             Ok(record) if record.kept_ms().is_some_and(has_expired) => Found::Expired(record),
             Ok(record) => Found::Kept(record),
             Err(rejection) => Found::Damaged(rejection),
         };
         let was_expired = matches!(found, Found::Expired(_));
+        let was_recurring = matches!(&found, Found::Kept(record) if record.is_recurring());
 
         let (mut record, response) = match rule(found) {
             Ok(Verdict::Write(record, response)) => (record, response),
@@ -270,7 +275,9 @@ impl<E: Backend> Shared<E> {
 
         let is_final = record.is_final(token) || (was_expired && record.is_empty());
         let is_released = may_release && is_final;
-        let next = Stored { value, keep_ms: record.kept_ms(), ..stored };
+        let are_kept = was_recurring && record.is_recurring();
+        let pauses = StoredPauses { may_change: was_recurring, are_kept, ..stored.pauses };
+        let next = Stored { value, keep_ms: record.kept_ms(), pauses, ..stored };
         Ok(match self.backend.write(spec, token, next, is_released).await? {
             true => Changed::Done { response, is_released },
             false => Changed::NotWritten,

@@ -461,7 +461,7 @@ impl Backend for Consul {
         self.in_turn(spec, Inner::dequeue).await
     }
 
-    async fn read(&self, _session: u64, _lock: &str) -> Result<Stored, BackendError> {
+    async fn read(&self, _: u64, _: &str, _: bool) -> Result<Stored, BackendError> {
         Err(no_records())
     }
 

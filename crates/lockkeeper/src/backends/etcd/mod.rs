@@ -336,8 +336,8 @@ impl Backend for Etcd {
         Ok(())
     }
 
-    async fn read(&self, _session: u64, lock: &str) -> Result<Stored, BackendError> {
-        Ok(self.client.get(records::key(lock)).await?.0.map(records::stored).unwrap_or_default())
+    async fn read(&self, _: u64, lock: &str, _: bool) -> Result<Stored, BackendError> {
+        records::read(&self.client, lock).await
     }
 
     async fn write(
@@ -356,6 +356,15 @@ impl Backend for Etcd {
             self.clean_up(spec).await;
         }
         Ok(is_written)
+    }
+
+    async fn write_pauses(
+        &self,
+        lock: &str,
+        stored: &Stored,
+        pauses: Option<&[u8]>,
+    ) -> Result<bool, BackendError> {
+        records::write_pauses(&self.client, lock, stored, pauses).await
     }
 
     async fn records(&self, prefix: &str, after: &str) -> Result<RecordPage, BackendError> {

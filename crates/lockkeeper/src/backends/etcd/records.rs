@@ -1,4 +1,7 @@
 //! Run-once records in etcd. A completed record normally has its own lease, which expires it.
+//!
+//! A job's pauses are in the key that follows its record, so one range reads both. Every write of
+//! the pauses also rewrites the record, whose revision is therefore the version of both.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +17,9 @@ use crate::backends::{BackendError, EntrySpec, RecordPage, Stored};
 
 /// The key prefix for run-once records. Lock names cannot use this prefix.
 const PREFIX: &str = "lockkeeper-once/";
+/// What follows a record's key in the key of its pauses. No lock name has a control character, so
+/// no other record lies between the two.
+const PAUSES_SUFFIX: &str = "\tpauses";
 /// The name under which the retention clock is stored. It is not a valid lock name.
 pub(super) const CLOCK_NAME: &str = ".";
 
@@ -22,38 +28,84 @@ pub(super) fn key(lock: &str) -> Bytes {
     format!("{PREFIX}{lock}").into()
 }
 
-pub(super) fn stored(kv: KeyValue) -> Stored {
-    let (value, version) = (Some(kv.value.into()), kv.mod_revision.cast_unsigned());
-    Stored { value, version, lease: kv.lease, ..Stored::default() }
+fn pauses_key(lock: &str) -> Bytes {
+    format!("{PREFIX}{lock}{PAUSES_SUFFIX}").into()
 }
 
-/// Reads up to `limit` records whose names start with `prefix` and sort after `after`. Reads fewer
+/// Converts the keys of a range to records with their names. Pauses without a record, and the
+/// clock, yield empty records, so that a page that has more is never empty.
+fn group(kvs: Vec<KeyValue>) -> Vec<(String, Stored)> {
+    let mut records: Vec<(String, Stored)> = Vec::new();
+    for kv in kvs {
+        let name = str::from_utf8(&kv.key).ok().and_then(|key| key.strip_prefix(PREFIX));
+        let Some(name) = name else { continue };
+        let paused = name.strip_suffix(PAUSES_SUFFIX);
+        let name = paused.unwrap_or(name);
+
+        let earlier = records.pop_if(|(last, _)| last == name);
+        let (name, mut stored) = earlier.unwrap_or_else(|| (name.to_owned(), Stored::default()));
+        if paused.is_some() {
+            stored.pauses.value = Some(kv.value.into());
+        } else if name != CLOCK_NAME {
+            stored.value = Some(kv.value.into());
+            stored.version = kv.mod_revision.cast_unsigned();
+            stored.lease = kv.lease;
+        }
+        records.push((name, stored));
+    }
+    records
+}
+
+/// Reads a record and its pauses.
+pub(super) async fn read(client: &Client, lock: &str) -> Result<Stored, BackendError> {
+    let (key, range_end) = (key(lock), successor(&pauses_key(lock)));
+    let range = client.range(RangeRequest { key, range_end, ..Default::default() }).await?;
+    let found = group(range.kvs).into_iter().find(|(name, _)| name == lock);
+    Ok(found.map(|(_, stored)| stored).unwrap_or_default())
+}
+
+/// Replaces or deletes the pauses of the record `stored`, unless it has been written again.
+pub(super) async fn write_pauses(
+    client: &Client,
+    lock: &str,
+    stored: &Stored,
+    pauses: Option<&[u8]>,
+) -> Result<bool, BackendError> {
+    let op = match pauses {
+        Some(pauses) => put(pauses_key(lock), pauses.to_vec(), 0),
+        None => delete(pauses_key(lock)),
+    };
+    let rewrite = stored.value.clone().map(|value| put(key(lock), value, stored.lease));
+    let is_unchanged = unchanged(key(lock), stored.version.cast_signed());
+    Ok(client.txn(vec![is_unchanged], rewrite.into_iter().chain([op])).await?.succeeded)
+}
+
+/// Reads about `limit` records whose names start with `prefix` and sort after `after`. Reads fewer
 /// if they exceed the maximum response size.
 pub(super) async fn page(
     client: &Client,
     (prefix, after): (&str, &str),
     mut limit: i64,
 ) -> Result<RecordPage, BackendError> {
-    let (start, range_end) = (key(prefix).max(successor(&key(after))), end_of(key(prefix)));
+    let start = key(prefix).max(successor(&pauses_key(after)));
+    let range_end = end_of(key(prefix));
     if start >= range_end {
         return Ok(RecordPage::default());
     }
     let page = loop {
         let (key, range_end) = (start.clone(), range_end.clone());
-        match client.range(RangeRequest { key, range_end, limit, ..Default::default() }).await {
+        let range = RangeRequest { key, range_end, limit: limit + 1, ..Default::default() };
+        match client.range(range).await {
             Err(BackendError::Refused(why)) if why.contains(TOO_LARGE) && limit > 1 => {
                 limit = (limit / 8).max(1);
             }
             page => break page?,
         }
     };
-    let record = |kv: KeyValue| {
-        let name = str::from_utf8(&kv.key).ok()?.strip_prefix(PREFIX)?.to_owned();
-        // The clock takes the place of a record, so that a page that has more is never empty.
-        let stored = if name == CLOCK_NAME { Stored::default() } else { stored(kv) };
-        Some((name, stored))
-    };
-    let records: Vec<_> = page.kvs.into_iter().filter_map(record).collect();
+
+    let mut records = group(page.kvs);
+    // The pauses of the last record may be the first key of the next page.
+    records.pop_if(|(_, last)| page.more && last.pauses.value.is_none());
     Ok(RecordPage { has_more: page.more && !records.is_empty(), records })
 }
 
@@ -93,7 +145,11 @@ impl Writer {
             None => delete(key.clone()),
         };
         let is_unchanged = unchanged(key, stored.version.cast_signed());
-        let ops: Vec<_> = [op].into_iter().chain(dequeues.then(|| delete(entry.clone()))).collect();
+        let mut ops = vec![op];
+        if stored.pauses.value.is_some() && !stored.pauses.are_kept {
+            ops.push(delete(pauses_key(&spec.lock)));
+        }
+        ops.extend(dequeues.then(|| delete(entry.clone())));
         let exists = created(entry.clone(), CompareResult::Greater, 0);
         // A late request can recreate the entry, but only at a later revision.
         let is_same = created(entry, CompareResult::Less, token.cast_signed() + 1);

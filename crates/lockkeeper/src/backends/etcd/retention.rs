@@ -16,7 +16,7 @@ use super::client::Client;
 use super::records::{self, CLOCK_NAME};
 use super::requests::{delete, put, unchanged};
 use crate::backends::once::Record;
-use crate::backends::{BackendError, Stored};
+use crate::backends::{BackendError, RecordPage, Stored};
 
 /// The ID and the TTL in seconds of the lease that the clock uses as its timer.
 const TIMER: (i64, i64) = (0x6c6b_6f6e_6365, 400 * 86_400);
@@ -76,6 +76,8 @@ pub(super) async fn sweep(client: &Client, now_ms: u64) -> Result<(), BackendErr
         stored.as_ref().map(|kv| serde_json::from_slice(&kv.value).unwrap_or_default());
     let range = ("", old.as_ref().map_or("", |clock| &clock.cursor));
     let page = records::page(client, range, RECORDS_PER_SWEEP.into()).await?;
+    remove_leftover_pauses(client, &page).await?;
+
     let retentions = || page.records.iter().filter_map(|it| Some((it, retention(&it.1)?)));
     let overdue: Vec<_> = retentions().filter(|(_, (_, expiry_ms))| *expiry_ms < now_ms).collect();
     if old.is_none() && overdue.is_empty() && !page.has_more {
@@ -104,10 +106,20 @@ pub(super) async fn sweep(client: &Client, now_ms: u64) -> Result<(), BackendErr
     join_all(removals).await.into_iter().collect()
 }
 
+/// Deletes the pauses whose records have expired, or were deleted by release 0.5.0.
+async fn remove_leftover_pauses(client: &Client, page: &RecordPage) -> Result<(), BackendError> {
+    for (name, stored) in &page.records {
+        if stored.value.is_none() && stored.pauses.value.is_some() {
+            records::write_pauses(client, name, stored, None).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Deletes a record unless it has been written again.
 async fn remove(client: &Client, name: &str, stored: &Stored) -> Result<(), BackendError> {
     if stored.lease != 0 {
-        // Each write has a new lease, so this cannot delete a newer version.
+        // Each new value has a new lease, so this cannot delete a newer one.
         return client.revoke(stored.lease).await;
     }
     let key = records::key(name);

@@ -177,6 +177,7 @@ impl TryFrom<Json> for Record {
                 backlog,
                 failure: earlier_failure.map(|(at_ms, it)| (Stamp(at_ms), it.into())),
             }),
+            pauses: jobs::Pauses::default(),
         };
 
         if state.current().is_none() {
@@ -195,7 +196,7 @@ impl TryFrom<Json> for Record {
 
 impl From<Record> for Json {
     fn from(Record { state, entries, lasts, no_ttl }: Record) -> Self {
-        let jobs::Record { done, open, history, tracking, repairs } = state;
+        let jobs::Record { done, open, history, tracking, repairs, pauses: _ } = state;
         let (backlog, failure) = repairs.map(|it| (it.backlog, it.failure)).unzip();
         let start_delay_ms = tracking.as_ref().map(|it| it.start_delay_ms).filter(|ms| *ms > 0);
         let place = |token: Option<&Token>| {

@@ -5,6 +5,7 @@
 
 mod encoding;
 mod json;
+mod pauses;
 #[cfg(all(test, feature = "schedule"))]
 mod schedule_tests;
 
@@ -290,6 +291,11 @@ fn rejection(error: Error) -> Rejection {
             );
             return (Code::ClocksDiffer, message);
         }
+        Error::Paused { until } => {
+            let end = format_time(until);
+            return (Code::Paused, format!("not run: an operator has paused the job until {end}"));
+        }
+        Error::BadPause(why) => return (Code::BadRequest, why.describe()),
         Error::OtherInput => (
             Code::OtherInput,
             "the key was already started with another input; use a separate key for each job",
@@ -318,6 +324,13 @@ fn rejection(error: Error) -> Rejection {
         Error::Unsupported => (Code::Unsupported, "this backend does not support the request"),
     };
     (code, message.to_owned())
+}
+
+fn format_time(time: Stamp) -> String {
+    cfg_select! {
+        feature = "schedule" => { format!("{:.0}", lockkeeper_types::schedule::utc(time.0)) }
+        _ => { format!("the Unix time {}", time.0 / 1_000) }
+    }
 }
 
 fn beyond(limit: Limit) -> String {

@@ -257,7 +257,7 @@ impl Backend for MockBackend {
         .await
     }
 
-    async fn read(&self, _: u64, _: &str) -> Result<Stored, BackendError> {
+    async fn read(&self, _: u64, _: &str, _: bool) -> Result<Stored, BackendError> {
         let value = self.call("read", |store| Ok(store.record.clone())).await?;
         Ok(Stored { value, ..Stored::default() })
     }

@@ -8,6 +8,7 @@
 //! larger parts. A process that makes a single call takes a sample with a corresponding
 //! probability.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::ZooKeeper;
-use super::records::{BATCH, MEAN_SIZE};
+use super::records::{BATCH, MEAN_SIZE, Names};
 use super::session::Session;
 use super::ttl_guard::GUARD_MS;
 use super::znodes::{PERSISTENT, change, create, delete, read};
@@ -129,12 +130,13 @@ impl ZooKeeper {
         // A long response must not delay renewals.
         let is_small = self.census.lock().records < SMALL_RECORDS;
         let session = if is_small { self.session(id)? } else { self.query_session().await? };
-        let names = self.record_names(&session).await?;
+        let Names { all: names, paused } = self.record_names(&session).await?;
         let step = names.len().div_ceil(size).max(1);
         let first = (random / ODDS_MAX as u64) as usize % step;
         let names: Vec<String> = names.into_iter().skip(first).step_by(step).collect();
 
-        let reads: Vec<_> = names.chunks(BATCH).map(|it| self.examine(&session, it)).collect();
+        let reads: Vec<_> =
+            names.chunks(BATCH).map(|it| self.examine(&session, it, &paused)).collect();
         let batches: Vec<_> = stream::iter(reads).buffered(READS_MAX).try_collect().await?;
         let examined: Vec<Examined> = batches.into_iter().flatten().collect();
 
@@ -150,13 +152,14 @@ impl ZooKeeper {
         &self,
         session: &Session,
         names: &[String],
+        paused: &BTreeSet<String>,
     ) -> Result<Vec<Examined>, BackendError> {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let now_ms = lockkeeper_types::once::millis(now);
-        let records = self.read_batch(session, names).await?;
+        let records = self.read_batch(session, names, paused).await?;
 
         let examine = |(name, stored): (&String, Result<Stored, _>)| {
-            let stored = stored.ok().filter(|stored| stored.version > 0)?;
+            let stored = stored.ok().filter(|it| it.version > 0 || it.pauses.value.is_some())?;
             let name_bytes = NAME_WEIGHT * self.record(name).len() as u64;
             let data_bytes = stored.value.as_ref().map_or(0, Vec::len) as u64;
             let expired = seems_expired(&stored, now_ms).then(|| name.clone());

@@ -18,6 +18,7 @@ mod ensemble;
 mod entries;
 mod ledger;
 mod link;
+mod pauses;
 mod record_acl;
 mod record_writes;
 mod records;
@@ -402,9 +403,14 @@ impl Backend for ZooKeeper {
         self.remove_all_strays(session).await
     }
 
-    async fn read(&self, id: u64, lock: &str) -> Result<Stored, BackendError> {
+    async fn read(
+        &self,
+        id: u64,
+        lock: &str,
+        seems_one_time: bool,
+    ) -> Result<Stored, BackendError> {
         let session = self.session_or_query_session(id).await?;
-        self.query_result(id, self.read_record(&session, lock).await)
+        self.query_result(id, self.read_record(&session, lock, seems_one_time).await)
     }
 
     fn seems_expired(stored: &Stored, keep_ms: u64, now_ms: u64) -> bool {
@@ -427,6 +433,15 @@ impl Backend for ZooKeeper {
             self.ledger.lock().remove(spec);
         }
         Ok(is_written)
+    }
+
+    async fn write_pauses(
+        &self,
+        lock: &str,
+        stored: &Stored,
+        pauses: Option<&[u8]>,
+    ) -> Result<bool, BackendError> {
+        self.replace_pauses(lock, &stored.pauses, pauses).await
     }
 
     async fn records(&self, prefix: &str, after: &str) -> Result<RecordPage, BackendError> {

@@ -4,10 +4,10 @@
 //! it, and so make its job run again. A private record therefore needs a directory that is closed
 //! to anonymous clients. Other clients may depend on an open one, so only an operator closes it.
 
-use lockkeeper_wire::jute::{Acl, Acls, perms};
+use lockkeeper_wire::jute::{Acl, Acls, Reply, perms};
 
 use super::ZooKeeper;
-use super::znodes::{ANYONE, CREATOR, is_hidden};
+use super::znodes::{ANYONE, CREATOR, is_hidden, unexpected_response};
 use crate::backends::BackendError;
 
 /// The permissions on the directory that allow forging or deleting a record.
@@ -15,14 +15,29 @@ const CHANGE: i32 = perms::CREATE | perms::DELETE | perms::ADMIN;
 
 /// Returns the ACL of a record that only this account, and those that the directory names, can
 /// read.
-pub(super) fn private<'a>(directory: &'a Acls<'a>) -> Vec<Acl<'a>> {
+fn private<'a>(directory: &'a Acls<'a>) -> Vec<Acl<'a>> {
     let named = directory.iter().filter(|acl| acl.id != ANYONE && !is_hidden(acl));
     named.chain([Acl { perms: perms::ALL, id: CREATOR }]).collect()
 }
 
 impl ZooKeeper {
+    /// Returns the ACL of a new record or of its pauses. `directory` is the reply with the ACL of
+    /// their directory, if records are private. With `needs_closed`, an open directory is an error.
+    pub(super) fn record_acl<'a>(
+        &self,
+        directory: Option<&'a Reply<'a>>,
+        needs_closed: bool,
+    ) -> Result<Vec<Acl<'a>>, BackendError> {
+        let Some(directory) = directory else { return Ok(self.acl()) };
+        let Reply::AclStat(directory, _) = directory else { return Err(unexpected_response()) };
+        if needs_closed {
+            self.require_closed(directory)?;
+        }
+        Ok(private(directory))
+    }
+
     /// Fails if anonymous clients can change the records in a directory with this ACL.
-    pub(super) fn require_closed(&self, directory: &Acls<'_>) -> Result<(), BackendError> {
+    fn require_closed(&self, directory: &Acls<'_>) -> Result<(), BackendError> {
         if !directory.iter().any(|acl| acl.id == ANYONE && acl.perms & CHANGE != 0) {
             return Ok(());
         }

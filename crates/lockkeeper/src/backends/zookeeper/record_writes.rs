@@ -7,13 +7,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use lockkeeper_wire::jute::{Acl, Check, ErrorCode, Op, Reply, Request, SetData, perms};
+use lockkeeper_wire::jute::{Acl, Check, ErrorCode, Op, Request, SetData, perms};
 
 use super::link::RawReply;
 use super::session::Session;
 use super::ttl_guard::{GUARD, TOMBSTONE};
 use super::znodes::{ANYONE, PERSISTENT, change, create, delete, unexpected_response};
-use super::{ZooKeeper, entries, record_acl};
+use super::{ZooKeeper, entries};
 use crate::backends::{BackendError, EntrySpec, Stored, value};
 
 /// The index of the znode that counts a holder's writes. Fewest waiters watch this one.
@@ -32,21 +32,15 @@ impl ZooKeeper {
         let data = stored.value.as_deref().or_else(|| is_guarded.then_some(TOMBSTONE));
 
         let directory = self.prepare_directory(&session).await?;
-        let directory = directory.as_ref().map(RawReply::reply);
-        let mut acl = match &directory {
-            Some(Ok(Reply::AclStat(directory, _))) => {
-                // A run that has started must be able to record its outcome.
-                if writes == 0 && stored.value.is_some() {
-                    self.require_closed(directory)?;
-                }
-                record_acl::private(directory)
-            }
-            Some(_) => return Err(unexpected_response()),
-            None => self.acl(),
-        };
+        let directory = directory.as_ref().map(RawReply::reply).transpose();
+        let directory = directory.map_err(|_| unexpected_response())?;
+        // A run that has started must be able to record its outcome.
+        let mut acl = self.record_acl(directory.as_ref(), writes == 0 && stored.value.is_some())?;
 
         let description = value::of(spec);
         let mut parts = fence(&entry, writes, &description, dequeues);
+        let pauses = self.pauses(&spec.lock);
+        parts.extend(self.pause_operations(&pauses, &stored.pauses));
 
         let path = self.record(&spec.lock);
         let guard = format!("{path}/{GUARD}");
@@ -89,7 +83,7 @@ impl ZooKeeper {
 
     /// Creates the records directory if it is missing. If records are private, returns the response
     /// that contains its ACL.
-    async fn prepare_directory(
+    pub(super) async fn prepare_directory(
         &self,
         session: &Arc<Session>,
     ) -> Result<Option<RawReply>, BackendError> {

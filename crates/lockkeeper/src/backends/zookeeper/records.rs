@@ -3,24 +3,25 @@
 //! A record is a persistent znode. It expires only under its key's lock, because a rewritten record
 //! has version 0 again, so a conditional delete could remove the record of a later run.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{OptionFuture, join, try_join_all};
 use lockkeeper_wire::jute::{ErrorCode, Multi, OpResult, ReadOp, Reply, Request, Stat};
 use tokio::time::Instant;
 
-use super::ZooKeeper;
 use super::session::Session;
 use super::ttl_guard::TOMBSTONE;
 use super::znodes::{read, unexpected_response};
+use super::{ZooKeeper, pauses};
 use crate::backends::once::Record;
 use crate::backends::{BackendError, EntrySpec, RecordPage, Stored};
 
 /// The directory for run-once records. The records cannot be stored in the lock's own directory,
 /// because lock recipes treat every child znode there as a queue entry.
 const RECORDS: &str = "lockkeeper-once";
-/// The name of the one znode in that directory that is not a record. No key is encoded like this.
+/// The name of the znode in that directory that belongs to no key. No key is encoded like this.
 pub(super) const MEAN_SIZE: &str = "%size";
 /// The number of records in a page of a listing.
 const PAGE_RECORDS: usize = 1_024;
@@ -34,8 +35,17 @@ const LISTING_IDLE_MAX: Duration = Duration::from_secs(10);
 /// The sorted names of all records, cached while a listing is in progress. ZooKeeper can only list
 /// a whole directory.
 pub(super) struct Listing {
-    names: Arc<Vec<String>>,
+    names: Arc<Names>,
     last_used: Instant,
+}
+
+/// The keys in the records directory.
+#[derive(Default)]
+pub(super) struct Names {
+    /// The keys that have a record or pauses.
+    pub(super) all: Vec<String>,
+    /// The keys that have pauses.
+    pub(super) paused: BTreeSet<String>,
 }
 
 /// The state of a record's znode.
@@ -67,22 +77,39 @@ fn stored(data: Option<&[u8]>, stat: &Stat) -> Stored {
     Stored { value: value.map(<[u8]>::to_vec), version: 1, znode, ..Stored::default() }
 }
 
+fn encode(lock: &str) -> String {
+    lock.replace('%', "%25").replace('/', "%2F")
+}
+
+fn decode(name: &str) -> String {
+    name.replace("%2F", "/").replace("%25", "%")
+}
+
 impl ZooKeeper {
     pub(super) async fn read_record(
         &self,
         session: &Session,
         lock: &str,
+        seems_one_time: bool,
     ) -> Result<Stored, BackendError> {
         let path = self.record(lock);
-        let response = session.call(&Request::GetData(read(&path))).await?;
+        let get = Request::GetData(read(&path));
+        let pauses = OptionFuture::from((!seems_one_time).then(|| self.read_pauses(session, lock)));
+        let (response, pauses) = join(session.call(&get), pauses).await;
+        let response = response?;
         let mut stored = match (response.header.err, response.reply()) {
             (ErrorCode::OK, Ok(Reply::DataStat(data, stat))) => stored(data, &stat),
-            (ErrorCode::NO_NODE, _) => return Ok(Stored::default()),
+            (ErrorCode::NO_NODE, _) => Stored::default(),
             (error, _) => return Err(self.rejection(&path, error)),
         };
 
         let record = Record::parse(stored.value.as_deref());
-        stored.znode.may_have_ttl = record.map_or(true, |record| record.may_have_ttl());
+        stored.znode.may_have_ttl = record.as_ref().map_or(true, Record::may_have_ttl);
+        if let Some(pauses) = pauses {
+            stored.pauses = pauses?;
+        } else if record.is_ok_and(|record| record.is_recurring()) {
+            stored.pauses = self.read_pauses(session, lock).await?;
+        }
         Ok(stored)
     }
 
@@ -107,18 +134,19 @@ impl ZooKeeper {
         after: &str,
     ) -> Result<RecordPage, BackendError> {
         let session = self.query_session().await?;
-        let names = self.sorted_names(&session, after.is_empty()).await?;
+        let Names { all: names, paused } = &*self.sorted_names(&session, after.is_empty()).await?;
         let first = names.partition_point(|name| **name < *prefix || **name <= *after);
         let count = names[first..].partition_point(|name| name.starts_with(prefix));
         let names = &names[first..first + count];
 
         // The first batch shows how many more records fit in the page.
         let (head, rest) = names.split_at(count.min(BATCH));
-        let mut stored = self.read_batch(&session, head).await?;
+        let mut stored = self.read_batch(&session, head, paused).await?;
         let bytes: usize = stored.iter().flatten().flat_map(|it| &it.value).map(Vec::len).sum();
         let fitting = (PAGE_BYTES * BATCH / bytes.max(1)).min(PAGE_RECORDS).saturating_sub(BATCH);
         let rest = &rest[..rest.len().min(fitting)];
-        let reads: Vec<_> = rest.chunks(BATCH).map(|it| self.read_batch(&session, it)).collect();
+        let reads = rest.chunks(BATCH).map(|batch| self.read_batch(&session, batch, paused));
+        let reads: Vec<_> = reads.collect();
         stored.extend(try_join_all(reads).await?.into_iter().flatten());
 
         let records = names.iter().zip(stored).map(|(name, stored)| Ok((name.clone(), stored?)));
@@ -130,17 +158,22 @@ impl ZooKeeper {
         Ok(RecordPage { records, has_more })
     }
 
-    /// Reads several records in one request. This account may lack the permission for some of them.
+    /// Reads several records in one request, with the pauses of those in `paused`. This account may
+    /// lack the permission for some of them.
     pub(super) async fn read_batch(
         &self,
         session: &Session,
         locks: &[String],
+        paused: &BTreeSet<String>,
     ) -> Result<Vec<Result<Stored, BackendError>>, BackendError> {
         if locks.is_empty() {
             return Ok(Vec::new());
         }
 
-        let paths: Vec<String> = locks.iter().map(|lock| self.record(lock)).collect();
+        let paths_of = |lock: &String| {
+            [Some(self.record(lock)), paused.contains(lock).then(|| self.pauses(lock))]
+        };
+        let paths: Vec<String> = locks.iter().flat_map(paths_of).flatten().collect();
         let reads = Multi::of(paths.iter().map(|path| ReadOp::GetData(read(path))));
         let response = session.call_slow(&Request::MultiRead(reads)).await?;
         let results = match (response.header.err, response.reply()) {
@@ -154,14 +187,21 @@ impl ZooKeeper {
             OpResult::Failed(error) => Err(self.rejection(path, error)),
             _ => Err(unexpected_response()),
         };
-        Ok(results.iter().zip(&paths).map(convert).collect())
+        let mut results = results.iter().zip(&paths);
+        let next = |lock: &String| {
+            let record = results.next().ok_or_else(unexpected_response)?;
+            let pauses = paused.contains(lock).then(|| results.next()).flatten();
+            let pauses = pauses.map(|(result, path)| self.pauses_in(&result, path)).transpose()?;
+            Ok(Stored { pauses: pauses.unwrap_or_default(), ..convert(record)? })
+        };
+        Ok(locks.iter().map(next).collect())
     }
 
     async fn sorted_names(
         &self,
         session: &Session,
         is_first: bool,
-    ) -> Result<Arc<Vec<String>>, BackendError> {
+    ) -> Result<Arc<Names>, BackendError> {
         if let Some(listing) = &mut *self.listing.lock()
             && !is_first
             && listing.last_used.elapsed() < LISTING_IDLE_MAX
@@ -172,7 +212,7 @@ impl ZooKeeper {
 
         session.catch_up().await?;
         let mut names = self.record_names(session).await?;
-        names.sort_unstable();
+        names.all.sort_unstable();
 
         let names = Arc::new(names);
         *self.listing.lock() =
@@ -180,17 +220,24 @@ impl ZooKeeper {
         Ok(names)
     }
 
-    /// Returns the keys of all records, in ZooKeeper's order.
-    pub(super) async fn record_names(
-        &self,
-        session: &Session,
-    ) -> Result<Vec<String>, BackendError> {
+    /// Returns all keys, in no particular order.
+    pub(super) async fn record_names(&self, session: &Session) -> Result<Names, BackendError> {
         let directory = self.records_directory();
         let response = session.call_slow(&Request::GetChildren(read(&directory))).await?;
-        let decode = |name: &str| name.replace("%2F", "/").replace("%25", "%");
-        self.children(&directory, &response, |all| {
-            all.filter(|name| *name != MEAN_SIZE).map(decode).collect()
-        })
+        let mut names = Names::default();
+        self.children(&directory, &response, |children| {
+            for child in children.filter(|child| *child != MEAN_SIZE) {
+                match child.strip_prefix(pauses::PREFIX) {
+                    Some(name) => names.paused.extend([decode(name)]),
+                    None => names.all.push(decode(child)),
+                }
+            }
+        })?;
+
+        // Release 0.5.0 deletes a record without its pauses.
+        names.all.retain(|name| !names.paused.contains(name));
+        names.all.extend(names.paused.iter().cloned());
+        Ok(names)
     }
 
     pub(super) fn records_directory(&self) -> String {
@@ -199,7 +246,11 @@ impl ZooKeeper {
 
     /// Returns the path of a lock's run-once record. All records are in one flat directory.
     pub(super) fn record(&self, lock: &str) -> String {
-        let name = lock.replace('%', "%25").replace('/', "%2F");
-        format!("{}/{RECORDS}/{name}", self.chroot)
+        format!("{}/{RECORDS}/{}", self.chroot, encode(lock))
+    }
+
+    /// Returns the path of a job's pauses.
+    pub(super) fn pauses(&self, lock: &str) -> String {
+        format!("{}/{RECORDS}/{}{}", self.chroot, pauses::PREFIX, encode(lock))
     }
 }

@@ -69,10 +69,18 @@ fn server_and_backend_have_the_same_view_after_every_request() {
                         accepted_marks.insert(runs);
                     }
                 }
+                35..42 => {
+                    let from_ms = now_ms + rng.pick(&[0, 0, HOUR_MS / 2, 3 * HOUR_MS]);
+                    stores.pause(&schedules[0], Some(from_ms..from_ms + rng.below(8 * HOUR_MS)));
+                }
+                42..45 => {
+                    stores.pause(&schedules[0], None);
+                }
                 _ => {}
             }
         }
     }
-    assert!(responses.len() >= 7, "{responses:?}");
+    assert!(responses.len() >= 8, "{responses:?}");
+    assert!(responses.contains("Rejected(Paused)"), "{responses:?}");
     assert!(accepted_marks.len() >= 4, "{accepted_marks:?}");
 }

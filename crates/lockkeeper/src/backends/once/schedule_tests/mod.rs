@@ -142,6 +142,20 @@ fn run_from_before_the_schedule_has_no_scheduled_time() {
 }
 
 #[test]
+fn times_inside_a_pause_are_refused_and_never_missed() {
+    let (nightly, mut stores) = (utc("0 3 * * *"), Stores::new());
+    assert!(!stores.pause(&nightly, Some(time(1, 0)..time(4, 0))));
+    assert_eq!(stores.call(call(&nightly, 0, 3)), Ran);
+    assert!(stores.pause(&nightly, Some(time(1, 0)..time(4, 0))));
+
+    assert_eq!(stores.call(call(&nightly, 1, 3)), Rejected(Code::Paused));
+    assert_eq!(stores.call(call(&nightly, 2, 3)), Rejected(Code::Paused));
+    assert!(stores.pause(&nightly, None));
+    assert_eq!(stores.call(call(&nightly, 3, 3)), Ran);
+    assert!(stores.record.state.repairs.iter().all(|it| it.backlog.ranges.is_empty()));
+}
+
+#[test]
 fn weekday_job_is_not_overdue_at_the_weekend() {
     let (weekdays, mut stores) = (utc("0 3 * * 1-5"), Stores::new());
     assert_eq!(stores.call(call(&weekdays, 4, 3)), Ran);

@@ -1,10 +1,12 @@
 //! Applies each call to a server's state machine and to an external backend's record, and checks
 //! that both respond alike.
 
+use std::ops::Range;
+
 use lockkeeper_core as core;
 use lockkeeper_core::{Command, Number, Refusal, Reply, Request, SessionId, Stamp, StateMachine};
 use lockkeeper_types::once::conversions;
-use lockkeeper_types::schedule::times_around;
+use lockkeeper_types::schedule::{last_times, times_around};
 use lockkeeper_wire::native::begin_once::{Again, ScheduleCheck};
 use lockkeeper_wire::native::end_once::End;
 use lockkeeper_wire::native::mark::Runs;
@@ -65,6 +67,8 @@ pub(super) enum Response {
 pub(super) struct Stores {
     pub(super) state: StateMachine,
     pub(super) record: Record,
+    /// The pauses that the backend stores apart from the record.
+    pauses: Option<Vec<u8>>,
     /// Whether to leave out the external backend, which has no leader's clock and no restores.
     pub(super) is_server_only: bool,
     /// Whether the leader's clock has differed from a caller's, or has been set back.
@@ -79,6 +83,7 @@ impl Stores {
         let mut stores = Self {
             state,
             record,
+            pauses: None,
             is_server_only: false,
             have_clocks_differed: false,
             sessions: 0,
@@ -164,6 +169,7 @@ impl Stores {
             Reply::Refused(Refusal::Superseded) => Code::Superseded,
             Reply::Refused(Refusal::ClocksDiffer { .. }) => Code::ClocksDiffer,
             Reply::Refused(Refusal::TimeCompleted | Refusal::TimeObscured) => Code::NotMissed,
+            Reply::Refused(Refusal::Paused { .. }) => Code::Paused,
             Reply::Refused(Refusal::BadSchedule) => Code::BadRequest,
             other => panic!("{other:?}"),
         })
@@ -181,7 +187,7 @@ impl Stores {
             Call { catches_up: true, .. } => Record::catch_up,
             Call { .. } => Record::begin,
         };
-        match begin(self.record.clone(), request, &Worker { entry_names, ..*worker }) {
+        match begin(self.joined(), request, &Worker { entry_names, ..*worker }) {
             Ok(verdict) => Response::of(&self.store(verdict)),
             Err((code, _)) => Response::Rejected(code),
         }
@@ -195,6 +201,10 @@ impl Stores {
         }
     }
 
+    fn joined(&self) -> Record {
+        self.record.clone().with_pauses(self.pauses.as_deref()).unwrap()
+    }
+
     fn store<T>(&mut self, verdict: Verdict<T>) -> T {
         match verdict {
             Verdict::Unchanged(response) => response,
@@ -202,6 +212,7 @@ impl Stores {
                 let stored = (!record.is_empty()).then(|| serde_json::to_vec(&record).unwrap());
                 self.record =
                     stored.map(|it| serde_json::from_slice(&it).unwrap()).unwrap_or_default();
+                self.pauses.take_if(|_| !self.record.is_recurring());
                 response
             }
         }
@@ -219,7 +230,7 @@ impl Stores {
         let holder = self.state.token(SessionId(self.sessions), Number(1)).filter(|_| is_held);
         let entry = holder.map(|token| [format!("entry-{token}")]);
         let has_entry = entry.is_some_and(|it| self.record.entry_names() == Some(&it[..]));
-        let backend = self.record.view(KEY, has_entry, now_ms);
+        let backend = self.joined().view(KEY, has_entry, now_ms);
         let is_exact = !self.have_clocks_differed;
         // Each store measures the age of a record on its own clock.
         let comparable = |job| {
@@ -233,7 +244,7 @@ impl Stores {
         if let Some(token) = self.record.token() {
             let forget = Command::ForgetOnce { name: KEY, if_token: core::Token(token) };
             assert_eq!(self.apply(&forget), Reply::Done);
-            self.record = Record::default();
+            self.store(Verdict::Write(Record::default(), ()));
         }
     }
 
@@ -259,6 +270,33 @@ impl Stores {
         self.resolve_on_both(self.record.token().unwrap_or(0), Resolution::Marked(mark))
     }
 
+    /// Pauses the job for a period, or resumes it. Returns whether the stores have accepted that.
+    pub(super) fn pause(&mut self, schedule: &Schedule, period_ms: Option<Range<u64>>) -> bool {
+        let end_ms = period_ms.as_ref().map_or(self.now.0, |period| period.end);
+        let last = last_times(schedule, (0, end_ms - 1), 1).pop();
+        let last = last.map(|at_ms| times_around(schedule, at_ms).unwrap());
+        let resolution = match period_ms {
+            Some(period) => Resolution::Paused(native::Pause {
+                from_stamp_ms: period.start,
+                until_stamp_ms: period.end,
+                reason: "freeze".to_owned(),
+                previous: times_around(schedule, period.start.saturating_sub(60_000)).ok(),
+                last,
+            }),
+            None => Resolution::Resumed(native::Resume { last }),
+        };
+        let request = native::ResolveOnce { resolution: Some(resolution), ..Default::default() };
+        let change = conversions::pause_change(&request).unwrap();
+
+        let (if_token, resolution) = (core::Token(0), core::Resolution::Pauses(change));
+        let reply = self.apply(&Command::ResolveOnce { name: KEY, if_token, resolution });
+        let changed = self.record.change_pauses(self.pauses.as_deref(), change, self.now.0);
+
+        assert_eq!(reply == Reply::Done, changed.map(|pauses| self.pauses = pauses).is_ok());
+        self.compare(false, self.now.0);
+        reply == Reply::Done
+    }
+
     fn resolve_on_both(&mut self, if_token: u64, resolution: Resolution) -> bool {
         let request =
             native::ResolveOnce { name: KEY.to_owned(), if_token, resolution: Some(resolution) };
@@ -267,7 +305,7 @@ impl Stores {
 
         let if_token = core::Token(if_token);
         let reply = self.apply(&Command::ResolveOnce { name: KEY, if_token, resolution });
-        let verdict = self.record.clone().resolve(&request, self.state.revision().0, self.now.0);
+        let verdict = self.joined().resolve(&request, self.state.revision().0, self.now.0);
 
         assert_eq!(reply == Reply::Done, verdict.map(|it| self.store(it)).is_ok());
         self.compare(false, self.now.0);
@@ -275,8 +313,8 @@ impl Stores {
     }
 
     pub(super) fn is_overdue(&self, now_ms: u64) -> bool {
-        let is_overdue = self.state.once_counts(Stamp(now_ms)).overdue == 1;
-        assert_eq!(self.record.view(KEY, false, now_ms).unwrap().is_overdue, is_overdue);
+        let is_overdue = self.state.once(KEY).unwrap().is_overdue(Stamp(now_ms));
+        assert_eq!(self.joined().view(KEY, false, now_ms).unwrap().is_overdue, is_overdue);
         is_overdue
     }
 
@@ -287,7 +325,7 @@ impl Stores {
         let read = StateMachine::read_snapshot(&mut &snapshot[..]).unwrap();
         assert_eq!(read.once(KEY), self.state.once(KEY));
         assert_eq!(read.once_past(KEY), self.state.once_past(KEY));
-        assert_eq!(read.once_counts(self.now), self.state.once_counts(self.now));
+        assert_eq!(read.once_counts(), self.state.once_counts());
         self.state = read;
     }
 }
