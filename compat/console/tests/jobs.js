@@ -8,6 +8,7 @@ import { lockPage } from "../support/scenes.js";
 import { waitFor } from "../support/wait.js";
 
 const NIGHTLY = ["--schedule", "0 3 * * *", "--tz", "UTC"];
+const REASON = "<b>Stocktaking</b> & audit";
 
 /** Gives each job another kind of run. Returns the catch-up run that is still in progress. */
 async function runNights(cluster, clock) {
@@ -17,10 +18,17 @@ async function runNights(cluster, clock) {
     return !stderr?.includes("LK-CLOCKS-DIFFER");
   });
   await cluster.run("once", "set-schedule", "never-starts", ...NIGHTLY);
+  await cluster.run("once", "set-schedule", "holiday", ...NIGHTLY);
+  for (const [from, until] of [["03", "07"], ["20", "21"]]) {
+    const { code, stderr } = await cluster.runAs("alice", "once", "pause", "holiday",
+      "--from", `2036-01-${from}`, "--until", `2036-01-${until}`, "--reason", REASON);
+    assert.equal(code, 0, stderr);
+  }
   const colour = String.raw`printf '\033[31m17\033[0m\n'`;
   for (const [day, script] of [["02", "sleep 0.1"], ["03", "sleep 1.2; exit 3"], ["05", colour]]) {
     await clock.set(`${day}T03:00`);
-    const others = ["backup", "forced", "retried"].map((key) => once(key, "true", ...NIGHTLY));
+    const others = ["backup", "forced", "holiday", "retried"]
+      .map((key) => once(key, "true", ...NIGHTLY));
     await Promise.all([once("billing", script, ...NIGHTLY), ...others]);
   }
   await clock.set("05T09:00");
@@ -42,6 +50,7 @@ const SUMMARIES = {
   backup: "completed",
   billing: "completed, unrepaired times",
   forced: "failed (exit code 7), forced run, unrepaired times; last regular run: completed",
+  holiday: "completed, paused until 2036-01-07T00:00:00Z",
   retried: "running, catch-up run, unrepaired times; last regular run: completed",
   "never-starts": "registered, overdue, unrepaired times",
   "order/marked": "marked as completed after exit code 1",
@@ -63,7 +72,7 @@ test("several days of runs", async (t) => {
       const runs = (job) =>
         job.runs.map((it) => [it.summary, it.outcome === "running" || it.took_ms]);
       assert.deepEqual([api.summary, json.summary, runs(api)], [summary, summary, runs(json)]);
-      assert.ok(text.includes(`  ${summary}\n`), text);
+      assert.ok(text.includes(`  ${summary.toLowerCase()}\n`), text);
       await page.goto(lockPage(key));
       assert.equal(await page.locator("dd .summary").innerText(), summary);
       const rows = await page.locator("#runs tbody tr").all();
@@ -87,11 +96,12 @@ test("several days of runs", async (t) => {
     assert.equal(await states("backup"), "completed completed completed completed");
     assert.equal(await states("retried"), "completed completed running completed");
     assert.equal(await states("never-starts"), "missed missed missed missed");
+    assert.equal(await states("holiday"), "completed skipped skipped skipped");
     const bars = await cells("billing", (all) =>
       all.map((it) => it.querySelector("rect").getBBox().height));
     assert.ok(bars[1] === Math.max(...bars) && bars[2] === 0, `the bars are ${bars}`);
     assert.deepEqual(await page.locator(".job h3").allInnerTexts(),
-      ["billing", "forced", "never-starts", "retried", "backup"]);
+      ["billing", "forced", "never-starts", "retried", "backup", "holiday"]);
     await checkPage(page, "nights");
 
     const phone = await newPage(t, await cluster.ui("viewer"), PHONE);
@@ -101,6 +111,14 @@ test("several days of runs", async (t) => {
     await follow(phone, "link", "billing");
     await sees(phone, "main", "The output is withheld");
     await checkPage(phone, "nights-of-one-job");
+  });
+
+  await t.test("a paused job shows its next run, its pauses and their reasons", async () => {
+    await page.goto(lockPage("holiday"));
+    await sees(page, "dd", /next Jan 7 03:00/);
+    await sees(page, ".pause", /from Jan 20 00:00:00 until Jan 21 00:00:00/);
+    assert.deepEqual(await page.locator(".reason").allInnerTexts(), [REASON, REASON]);
+    await checkPage(page, "paused-job");
   });
 
   await t.test("the history has earlier days, in UTC or in local time", async () => {

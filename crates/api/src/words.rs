@@ -56,6 +56,7 @@ words! {
         Interrupted = "interrupted",
         Overdue = "overdue",
         LongRun = "long_run",
+        PauseIgnored = "pause_ignored",
         Unrepaired = "unrepaired",
         Unresponsive = "unresponsive",
         Revoked = "revoked",
@@ -72,6 +73,12 @@ impl Cause {
     pub const fn needs_action(self) -> bool {
         !matches!(self, Self::Blocked | Self::Unresponsive | Self::Revoked)
     }
+
+    /// Returns whether a server can find the problem. Only a backend lets a client ignore a pause.
+    #[must_use]
+    pub const fn occurs_on_servers(self) -> bool {
+        !matches!(self, Self::PauseIgnored | Self::Other)
+    }
 }
 
 words! {
@@ -82,6 +89,7 @@ words! {
         Interrupted = "interrupted",
         Overdue = "overdue",
         Hung = "hung",
+        PauseIgnored = "pause_ignored",
         Unrepaired = "unrepaired",
     }
 }
@@ -108,6 +116,7 @@ words! {
         Unknown = "unknown",
         Marked = "marked",
         Superseded = "superseded",
+        Skipped = "skipped",
         Registered = "registered",
     }
 }

@@ -7,7 +7,7 @@ mod report;
 
 use lockkeeper_types::once::timeline::{self, Stamp, Timeline, Token, with_timeline};
 pub use lockkeeper_types::once::timeline::{LONG_MS_MIN, long_ms, median, stored_schedule};
-use lockkeeper_types::views::{Once, PastRun};
+use lockkeeper_types::views::{Once, PastRun, Pause};
 
 use crate::{JobProblemKind, RestorePeriod};
 
@@ -57,6 +57,8 @@ pub enum JobProblem {
     Overdue(Option<RunId>),
     /// The attempt with this fencing token is running far longer than expected.
     Hung(u64),
+    /// A client that does not know of pauses has started this run inside one.
+    PauseIgnored(RunId),
     /// Other scheduled times failed or were missed, up to this one.
     Unrepaired(u64),
 }
@@ -69,6 +71,7 @@ impl From<timeline::Problem> for JobProblem {
             timeline::Problem::Interrupted(run) => Self::Interrupted(run.into()),
             timeline::Problem::Overdue(run) => Self::Overdue(run.map(Into::into)),
             timeline::Problem::Hung(token) => Self::Hung(token.0),
+            timeline::Problem::PauseIgnored(run) => Self::PauseIgnored(run.into()),
             timeline::Problem::Unrepaired(last) => Self::Unrepaired(last.0),
         }
     }
@@ -84,6 +87,7 @@ impl JobProblem {
             Self::Interrupted(_) => JobProblemKind::Interrupted,
             Self::Overdue(_) => JobProblemKind::Overdue,
             Self::Hung(_) => JobProblemKind::Hung,
+            Self::PauseIgnored(_) => JobProblemKind::PauseIgnored,
             Self::Unrepaired(_) => JobProblemKind::Unrepaired,
         }
     }
@@ -106,6 +110,11 @@ pub struct JobHealth {
     pub restore: Option<RestorePeriod>,
     /// The fencing token of the attempt behind [`JobProblem::Interrupted`].
     pub failed_token: Option<u64>,
+    /// The first time after the latest run of a recurring job that is not skipped. It may have
+    /// passed.
+    pub next_run_ms: u64,
+    /// If the job is paused, the first moment that is outside all its pauses.
+    pub paused_until_ms: Option<u64>,
     /// The cluster's restore period, which also affects the states of earlier times.
     cluster_restore: Option<RestorePeriod>,
     now_ms: u64,
@@ -113,23 +122,41 @@ pub struct JobHealth {
     since_ms: u64,
 }
 
+/// What [`JobHealth`] keeps of a timeline.
+struct Findings {
+    problems: Vec<timeline::Problem>,
+    failed_token: Option<Token>,
+    next_run: Stamp,
+    is_overdue: bool,
+    is_in_doubt: bool,
+    is_paused: bool,
+}
+
 impl JobHealth {
     /// Finds the problems of a job. The record must have its history, unless it is a one-time key
     /// that is not running.
     #[must_use]
     pub fn of(mut job: Once, restore: Option<RestorePeriod>, now_ms: u64) -> Self {
-        let read = |timeline: &Timeline<'_>| {
-            (timeline.problems(), timeline.failure(), timeline.is_overdue(), timeline.is_in_doubt())
+        let now = Stamp(now_ms);
+        let read = |timeline: &Timeline<'_>| Findings {
+            problems: timeline.problems(),
+            failed_token: timeline.failure().map(|(_, token)| token),
+            next_run: timeline.next_run(),
+            is_overdue: timeline.is_overdue(),
+            is_in_doubt: timeline.is_in_doubt(),
+            is_paused: timeline.pause().is_some(),
         };
-        let (problems, failure, is_overdue, is_in_doubt) =
-            with_timeline(&job, restore.map(Into::into), Stamp(now_ms), read);
+        let found = with_timeline(&job, restore.map(Into::into), now, read);
+        let paused_until = found.is_paused.then(|| timeline::view(&job).pauses.end_from(now));
 
-        job.is_overdue = is_overdue;
+        job.is_overdue = found.is_overdue;
         Self {
             job,
-            problems: problems.into_iter().map(Into::into).collect(),
-            restore: restore.filter(|_| is_in_doubt),
-            failed_token: failure.map(|(_, token)| token.0),
+            problems: found.problems.into_iter().map(Into::into).collect(),
+            restore: restore.filter(|_| found.is_in_doubt),
+            failed_token: found.failed_token.map(|token| token.0),
+            next_run_ms: found.next_run.0,
+            paused_until_ms: paused_until.map(|until| until.0),
             cluster_restore: restore,
             now_ms,
             since_ms: 0,
@@ -141,6 +168,11 @@ impl JobHealth {
     pub fn since(mut self, since_ms: u64) -> Self {
         self.problems.retain(|it| !matches!(it, JobProblem::Unrepaired(last) if *last < since_ms));
         Self { since_ms, ..self }
+    }
+
+    /// Iterates over the present and the planned pauses, in the order of their starts.
+    pub fn pauses(&self) -> impl Iterator<Item = &Pause> {
+        self.job.pauses.iter().filter(|pause| pause.until_stamp_ms > self.now_ms)
     }
 
     /// Calls `read` with the job's timeline. Each call evaluates the schedule again.
@@ -161,7 +193,8 @@ pub fn last_attempt(job: &Once, at_ms: u64) -> Option<&PastRun> {
     job.history.iter().rfind(|run| run.scheduled_stamp_ms == Some(at_ms))
 }
 
-/// Returns when the run after the latest one of a recurring job is due, in whole seconds.
+/// Returns the time after the latest run of a recurring job, in whole seconds, even if it is
+/// skipped. Users are shown [`JobHealth::next_run_ms`].
 #[must_use]
 pub fn next_due_ms(job: &Once) -> u64 {
     timeline::view(job).next_due().0

@@ -24,6 +24,8 @@ pub struct Once {
     pub state: RecordState,
     /// Whether a run should already have started, and is not marked as completed.
     pub is_overdue: bool,
+    /// Whether the job is paused now.
+    pub is_paused: bool,
     /// The time of the request, according to the requesting client's clock.
     pub asked: String,
     /// When the attempt started.
@@ -51,14 +53,16 @@ pub struct Once {
     pub earlier_failure: Option<EarlierFailure>,
     /// Null if the key has no schedule.
     pub schedule: Option<Schedule>,
+    /// The present and the planned pauses, in the order of their starts. They may overlap.
+    pub pauses: Vec<Pause>,
     /// The last 20 runs, oldest first. Empty in `once ls`.
     pub runs: Vec<PastRun>,
     /// What became of the recent scheduled times, oldest first. Empty in `once ls`.
     pub recent_times: Vec<RecentTime>,
     /// Set if the state comes from a backup and the job may have run again before the restore.
     pub doubt: Option<RestoreGap>,
-    /// Why the job needs attention: any of `future`, `unknown`, `interrupted`, `overdue`, `hung`
-    /// and `unrepaired`.
+    /// Why the job needs attention: any of `future`, `unknown`, `interrupted`, `overdue`, `hung`,
+    /// `pause_ignored` and `unrepaired`.
     #[cfg_attr(test, schemars(with = "Vec<String>"))]
     pub problems: Vec<JobProblemKind>,
     /// The state and the problems in a few words. The text may change.
@@ -79,14 +83,26 @@ pub struct EarlierFailure {
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Schedule {
-    /// The schedule in crontab syntax.
+    /// The schedule, in the syntax of its dialect.
     pub expression: String,
     /// The time zone of the expression.
     pub zone: String,
     /// The scheduled time of the latest run.
     pub scheduled_at: String,
-    /// The next scheduled time.
+    /// The next scheduled time that is not skipped.
     pub next: String,
+}
+
+/// A period in which a recurring job starts no new run.
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Pause {
+    /// The first moment of the pause.
+    pub from: Time,
+    /// The first moment after the pause.
+    pub until: Time,
+    /// The operator's explanation, which may be empty.
+    pub reason: String,
 }
 
 /// One run in the history of a run-once key.
@@ -131,8 +147,8 @@ pub struct PastRun {
 pub struct RecentTime {
     /// The scheduled time, or the start of the run if the job has an interval.
     pub at: Time,
-    /// One of `completed`, `marked`, `superseded`, `running`, `failed`, `interrupted`, `due`,
-    /// `missed` and `unknown`. Only `completed` means that a run has done the work.
+    /// One of `completed`, `marked`, `superseded`, `skipped`, `running`, `failed`, `interrupted`,
+    /// `due`, `missed` and `unknown`. Only `completed` means that a run has done the work.
     #[cfg_attr(test, schemars(with = "String"))]
     pub state: RunState,
     /// How long its run took, or has been running. Null if that is unknown.
@@ -179,6 +195,16 @@ impl From<(u64, u64)> for RestoreGap {
     }
 }
 
+impl From<&views::Pause> for Pause {
+    fn from(pause: &views::Pause) -> Self {
+        Self {
+            from: Time(pause.from_stamp_ms),
+            until: Time(pause.until_stamp_ms),
+            reason: pause.reason.clone(),
+        }
+    }
+}
+
 impl From<&views::Output> for RecordedOutput {
     fn from(output: &views::Output) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -213,6 +239,7 @@ impl Once {
             key: once.name.clone(),
             state: once.state.into(),
             is_overdue: once.is_overdue,
+            is_paused: health.paused_until_ms.is_some(),
             asked: rfc3339(once.asked_stamp_ms),
             begun: rfc3339(once.begun_stamp_ms),
             done: once.done_stamp_ms.map(rfc3339),
@@ -232,13 +259,14 @@ impl Once {
                 expression: schedule.expression.clone(),
                 zone: schedule.zone.clone(),
                 scheduled_at: rfc3339(schedule.at_stamp_ms),
-                next: rfc3339(schedule.next_stamp_ms),
+                next: rfc3339(health.next_run_ms),
             }),
+            pauses: health.pauses().map(Into::into).collect(),
             runs: Vec::new(),
             recent_times: Vec::new(),
             doubt: health.restore.map(|it| (it.since_ms, it.until_ms).into()),
             problems: health.problems.iter().map(JobProblem::kind).collect(),
-            summary: health.state().to_lowercase(),
+            summary: health.summary(),
         }
     }
 
@@ -308,6 +336,7 @@ impl From<TimeState> for RunState {
             TimeState::Completed => Self::Completed,
             TimeState::Marked => Self::Marked,
             TimeState::Superseded => Self::Superseded,
+            TimeState::Skipped => Self::Skipped,
             TimeState::Running => Self::Running,
             TimeState::Failed => Self::Failed,
             TimeState::Interrupted => Self::Interrupted,

@@ -15,7 +15,7 @@ const REPAIR: &str = "Check the job's effects. Then retry the run, with the job'
 
 const REPAIR_EARLIER: &str = "Check the job's effects. Then retry each run, with the job's command \
     as CMD, or mark it as completed. --until marks all of them. If a later success makes up for \
-    earlier times, or the job skips times on purpose, call it with --self-repairing.";
+    earlier times, call the job with --self-repairing. To skip future times, use `once pause`.";
 
 const REPAIR_SELF: &str = "The job is self-repairing, so this problem ends when its next run \
     completes. To end it now, mark the times as completed with --until.";
@@ -37,6 +37,10 @@ const OVERDUE_INTERVAL: &str = "Check the scheduler and its error output on the 
 
 const STUCK: &str = "Check whether the job is stuck. If it is, stop it with `lockkeeper unlock`.";
 
+const PAUSE_IGNORED: &str = "Upgrade or stop the 0.5.0 client on that host, and check the run's \
+    effects. Then run `once pause` or `once resume` again, which ends this problem. The suggested \
+    command leaves the job's pauses as they are.";
+
 impl RunId {
     /// Returns the option that selects this run in `once retry` and `once mark-completed`.
     #[must_use]
@@ -52,6 +56,23 @@ impl JobHealth {
     /// Formats the job's state for a table. Words in capitals need attention.
     #[must_use]
     pub fn state(&self) -> String {
+        self.with_pause(self.state_of_runs())
+    }
+
+    /// Like [`Self::state`], without emphasis.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        self.with_pause(self.state_of_runs().to_lowercase())
+    }
+
+    fn with_pause(&self, state: String) -> String {
+        match self.paused_until_ms {
+            Some(until_ms) => format!("{state}, paused until {}", time(until_ms)),
+            None => state,
+        }
+    }
+
+    fn state_of_runs(&self) -> String {
         let (state, failed) = (self.job.state, self.job.failed);
         let latest = self.job.history.last().map(|run| PastRun::new(&self.job, run));
         let is_extra = self.has_later_extra_run();
@@ -82,6 +103,7 @@ impl JobHealth {
             }
             JobProblem::Overdue(_) => format!("{text}, OVERDUE"),
             JobProblem::Hung(_) => format!("{text}, HUNG"),
+            JobProblem::PauseIgnored(_) => format!("{text}, PAUSE IGNORED"),
             JobProblem::Unrepaired(_) => format!("{text}, UNREPAIRED times"),
         });
         text + &before
@@ -117,6 +139,7 @@ impl JobHealth {
             JobProblem::Unknown(_) | JobProblem::Interrupted(_) => Cause::Interrupted,
             JobProblem::Overdue(_) | JobProblem::Future(_) => Cause::Overdue,
             JobProblem::Hung(_) => Cause::LongRun,
+            JobProblem::PauseIgnored(_) => Cause::PauseIgnored,
             JobProblem::Unrepaired(_) => Cause::Unrepaired,
         }
     }
@@ -125,7 +148,7 @@ impl JobHealth {
     #[must_use]
     pub fn describe(&self, problem: &JobProblem) -> Problem {
         let (job, started) = (&self.job, self.last_start());
-        let (due, is_running) = (time(next_due_ms(job)), job.state == OnceState::Running);
+        let (due, is_running) = (time(self.next_run_ms), job.state == OnceState::Running);
         let mut runs = Vec::new();
         let (title, mut why, advice) = match problem {
             JobProblem::Future(at_ms) => (
@@ -139,7 +162,7 @@ impl JobHealth {
                 (title, vec![why, format!("{started}, and is still running.")], advice)
             }
             JobProblem::Unknown(_) => {
-                ("the job's state is unknown after a restore", vec![self.lost_runs(&due)], REPAIR)
+                ("the job's state is unknown after a restore", vec![self.lost_runs()], REPAIR)
             }
             JobProblem::Interrupted(_) => (
                 failure_title(job.failed),
@@ -159,26 +182,21 @@ impl JobHealth {
             JobProblem::Hung(token) => {
                 ("the job is running far longer than expected", vec![self.long_run(*token)], STUCK)
             }
+            JobProblem::PauseIgnored(_) => (
+                "the job ran although it was paused",
+                vec![format!("{started}. Its client does not know of pauses.")],
+                PAUSE_IGNORED,
+            ),
             JobProblem::Unrepaired(last_ms) => {
                 let unrepaired =
                     self.timeline(|it| it.unrepaired(Stamp(self.since_ms), TIMES_SHOWN + 1));
                 runs.extend(unrepaired.times.iter().map(|(at, _)| RunId::At(at.0)));
-                let is_self_repairing =
-                    job.schedule.as_ref().is_some_and(|it| it.is_self_repairing);
-                let advice = if is_self_repairing { REPAIR_SELF } else { REPAIR_EARLIER };
-                (
-                    "earlier runs were never completed",
-                    self.unrepaired(&unrepaired, *last_ms),
-                    advice,
-                )
+                let why = self.unrepaired(&unrepaired, *last_ms);
+                ("earlier runs were never completed", why, self.unrepaired_advice())
             }
         };
-        if let JobProblem::Overdue(Some(RunId::At(at))) | JobProblem::Unknown(RunId::At(at)) =
-            problem
-            && *at > next_due_ms(job)
-        {
-            why.push(format!("The latest time without a run is {}.", time(*at)));
-        }
+        why.extend(self.later_absence(problem));
+
         Problem {
             cause: self.cause(problem),
             needs_action: true,
@@ -192,6 +210,39 @@ impl JobHealth {
         }
     }
 
+    fn unrepaired_advice(&self) -> &'static str {
+        let is_self_repairing = self.job.schedule.as_ref().is_some_and(|it| it.is_self_repairing);
+        if is_self_repairing { REPAIR_SELF } else { REPAIR_EARLIER }
+    }
+
+    /// Names the latest time without a run, unless it is the first one.
+    fn later_absence(&self, problem: &JobProblem) -> Option<String> {
+        let at_ms = match *problem {
+            JobProblem::Overdue(Some(RunId::At(at))) if at > self.next_run_ms => at,
+            JobProblem::Unknown(RunId::At(at)) if at > next_due_ms(&self.job) => at,
+            _ => return None,
+        };
+        Some(format!("The latest time without a run is {}.", time(at_ms)))
+    }
+
+    /// Returns the command that ends [`JobProblem::PauseIgnored`], and changes no pause.
+    fn confirm_pauses(&self) -> Vec<String> {
+        let Some(pause) = self.pauses().next() else {
+            return self.command(&["once", "resume"], &[]);
+        };
+
+        let mut options = Vec::new();
+        if pause.from_stamp_ms > self.now_ms {
+            options.extend(["--from".to_owned(), rfc3339(pause.from_stamp_ms)]);
+        }
+        options.extend(["--until".to_owned(), rfc3339(pause.until_stamp_ms)]);
+        if !pause.reason.is_empty() {
+            // The reason can start with a hyphen.
+            options.push(format!("--reason={}", pause.reason));
+        }
+        self.command(&["once", "pause"], &options)
+    }
+
     /// Returns the commands that repair a problem. `runs` has its unrepaired times.
     fn repairs(&self, problem: &JobProblem, mut runs: Vec<RunId>) -> Vec<Vec<String>> {
         let job = &self.job;
@@ -200,6 +251,7 @@ impl JobHealth {
             JobProblem::Hung(token) => {
                 return vec![self.command(&["unlock"], &RunId::Token(token).option())];
             }
+            JobProblem::PauseIgnored(_) => return vec![self.confirm_pauses()],
             JobProblem::Interrupted(run) if self.is_being_repaired(run) => return Vec::new(),
             JobProblem::Unknown(run) | JobProblem::Interrupted(run) => runs.push(run),
             JobProblem::Overdue(run) => runs.extend(run),
@@ -264,7 +316,9 @@ impl JobHealth {
         )
     }
 
-    fn lost_runs(&self, due: &str) -> String {
+    fn lost_runs(&self) -> String {
+        // A pause in the backup may have ended early, so its times count too.
+        let due = time(next_due_ms(&self.job));
         let what = match self.job.state {
             OnceState::Interrupted => "that run or a later one was completed".to_owned(),
             _ => format!("the run that was due at {due} took place"),

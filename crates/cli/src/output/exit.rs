@@ -66,6 +66,8 @@ pub(crate) enum Reason {
     LateCall,
     /// A replay cannot give the standard output of the job.
     NoResult,
+    /// The job is paused, so a retry cannot start a regular run.
+    Paused,
     /// The scheduled time to catch up has completed, or may have run.
     NotMissed,
     /// The key's record on a backend is unreadable.
@@ -127,6 +129,7 @@ impl Reason {
             Self::Superseded => (65, "LK-SUPERSEDED"),
             Self::LateCall => (65, "LK-LATE-CALL"),
             Self::NoResult => (65, "LK-NO-RESULT"),
+            Self::Paused => (65, "LK-PAUSED"),
             Self::NotMissed => (65, "LK-NOT-MISSED"),
             Self::Damaged => (65, "LK-DAMAGED"),
             Self::CheckFailed => (65, "LK-CHECK-FAILED"),
@@ -381,6 +384,7 @@ const LIBRARY_REASONS: &[Reason] = &[
     Reason::OtherSchedule,
     Reason::Superseded,
     Reason::LateCall,
+    Reason::Paused,
     Reason::NotMissed,
     Reason::Damaged,
     Reason::ClocksDiffer,

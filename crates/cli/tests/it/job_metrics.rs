@@ -5,7 +5,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use lockkeeper::views::Output;
 use lockkeeper::{Begun, Client};
+use lockkeeper_api::text::rfc3339;
 use lockkeeper_test_support::cluster::Cluster;
+use serde_json::Value;
 use tokio::task::JoinSet;
 
 use crate::home::{Finished, Home, LOCKKEEPER, wait_for};
@@ -72,6 +74,48 @@ fn recurring_job_exports_its_times_and_counts_each_run_once() {
 
     run(&server, "once forget sync --yes").assert(0, &[]);
     wait_for("the series end", || server.get(1, "/metrics").filter(|it| !it.contains("key=\"")));
+}
+
+#[test]
+fn paused_job_is_healthy_and_every_view_names_its_next_run() {
+    const PAUSED: &str = r#"job_paused{key="sync"}"#;
+    let server = start_server();
+    let schedule = ["once", "set-schedule", "sync", "--schedule", "0 3 * * *", "--tz", "UTC"];
+    server.run(&schedule).assert(0, &[]);
+    wait_for_value(&server, PAUSED, 0.0);
+
+    let midnight_ms = (now_seconds() as u64 / 86_400 + 3) * 86_400_000;
+    let next_ms = midnight_ms + 3 * 3_600_000;
+    let [until, next] = [midnight_ms, next_ms].map(rfc3339);
+    run(&server, &format!("once pause sync --until {until} --reason \x1b[2Jaudit")).assert(0, &[]);
+
+    let metrics = wait_for_value(&server, PAUSED, 1.0);
+    assert_eq!(value(&metrics, NEXT_RUN), Some((next_ms / 1_000) as f64));
+    assert!(!metrics.contains("lockkeeper_job_problems{"), "{metrics}");
+
+    let stdout = |line| {
+        let finished = run(&server, line);
+        assert_eq!(finished.code, Some(0), "{finished:?}");
+        finished.stdout
+    };
+    for line in ["once check sync", "once ls", "once show sync", "explain sync"] {
+        assert!(stdout(line).contains(&format!("paused until {until}")), "{line}");
+    }
+    assert!(stdout("explain sync").contains(&format!("the next run is due at {next}")));
+    let shown = stdout("once show sync");
+    assert!(shown.contains(&format!("{} 03:00 UTC", &next[..10])), "{shown}");
+    assert!(shown.contains(r"00:00 UTC (\u{1b}[2Jaudit)"), "{shown}");
+
+    let job: Value = serde_json::from_str(&stdout("once show sync -o json")).unwrap();
+    assert_eq!(job["is_paused"], true);
+    assert_eq!(job["schedule"]["next"], next);
+    assert_eq!(job["pauses"][0]["until"], until);
+    assert_eq!(job["pauses"][0]["reason"], "\x1b[2Jaudit");
+    assert_eq!(job["summary"], format!("registered, paused until {until}"));
+
+    run(&server, "once resume sync").assert(0, &[]);
+    wait_for_value(&server, PAUSED, 0.0);
+    assert!(!stdout("once show sync").contains("pause"));
 }
 
 #[test]
@@ -158,7 +202,7 @@ fn scraper_sees_a_healthy_job_only_if_it_may_read_it() {
 
     assert_eq!(visible(), [0, 0, 1]);
     admin("access allow monitor read a").assert(0, &[]);
-    assert_eq!(visible(), [6, 0, 1]);
+    assert_eq!(visible(), [7, 0, 1]);
 }
 
 #[test]

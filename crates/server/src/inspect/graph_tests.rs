@@ -181,7 +181,8 @@ fn failed_recurring_job_is_found_among_more_failed_keys_than_the_analysis_lists(
 fn every_cause_that_needs_action_has_an_alert() {
     let reference = include_str!("../../../../docs/reference/metrics.md");
     let rules = include_str!("../../../../monitoring/alerts.yml");
-    let causes = Cause::ALL.iter().filter(|cause| cause.needs_action() && **cause != Cause::Other);
+    let causes =
+        Cause::ALL.iter().filter(|cause| cause.needs_action() && cause.occurs_on_servers());
     for name in causes.map(|cause| cause.name()) {
         let mut rows = reference.lines().filter(|row| row.contains(&format!("` | `{name}` | ")));
         let alert = rows.next().and_then(|row| row.split('`').nth(1)).expect(name);

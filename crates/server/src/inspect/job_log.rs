@@ -95,6 +95,8 @@ fn incidents(health: &JobHealth, problem: &JobProblem) -> impl Iterator<Item = I
             let tokens = health.timeline(|timeline| timeline.unrepaired_attempts());
             tokens.into_iter().map(|token| Incident::Attempt(token.0)).collect()
         }
+        // A server rejects every call that would ignore a pause.
+        JobProblem::PauseIgnored(_) => Vec::new(),
         // A missed time was logged when the job became overdue.
         JobProblem::Unrepaired(_) => Vec::new(),
     };

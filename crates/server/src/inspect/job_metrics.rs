@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use lockkeeper_api::Cause;
-use lockkeeper_api::jobs::{JobHealth, next_due_ms};
+use lockkeeper_api::jobs::JobHealth;
 use lockkeeper_core::StateMachine;
 use lockkeeper_types::views::PastRun;
 
@@ -36,7 +36,8 @@ pub(super) struct RecurringJob {
     pub(super) key: Arc<str>,
     pub(super) last_success_ms: Option<u64>,
     pub(super) last_duration_ms: Option<u64>,
-    pub(super) next_due_ms: u64,
+    pub(super) next_run_ms: u64,
+    pub(super) is_paused: bool,
     pub(super) runs: RunCounts,
 }
 
@@ -109,7 +110,8 @@ impl JobScan {
             key,
             last_success_ms: attempts().filter_map(|run| run.done_stamp_ms).chain(regular_ms).max(),
             last_duration_ms: attempts().rev().find_map(duration_ms),
-            next_due_ms: next_due_ms(&health.job),
+            next_run_ms: health.next_run_ms,
+            is_paused: health.paused_until_ms.is_some(),
             runs,
         });
     }

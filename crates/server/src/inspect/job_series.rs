@@ -119,6 +119,7 @@ impl Collector for JobSeries {
         let readable = self.scan.recurring.iter().filter(|job| self.scope.may_see(&job.key));
         let readable: Vec<_> = readable.collect();
         encode_times(&readable, &mut writer)?;
+        encode_pauses(&readable, &mut writer)?;
         encode_runs(&readable, &mut writer)
     }
 }
@@ -152,7 +153,12 @@ fn encode_times(jobs: &[&RecurringJob], writer: &mut Writer<'_>) -> fmt::Result 
     let help = "Duration of a recurring job's latest attempt that completed or failed";
     encode("job_last_duration_seconds", help, |job| job.last_duration_ms)?;
     let help = "When the next run of a recurring job is due";
-    encode("job_next_run_timestamp_seconds", help, |job| Some(job.next_due_ms))
+    encode("job_next_run_timestamp_seconds", help, |job| Some(job.next_run_ms))
+}
+
+fn encode_pauses(jobs: &[&RecurringJob], writer: &mut Writer<'_>) -> fmt::Result {
+    let values = jobs.iter().map(|job| (job.key.to_string(), u64::from(job.is_paused)));
+    writer.gauges("job_paused", "1 if a recurring job is paused", "key", values)
 }
 
 fn encode_runs(jobs: &[&RecurringJob], writer: &mut Writer<'_>) -> fmt::Result {

@@ -75,12 +75,13 @@ pub(super) fn summary(health: &JobHealth) -> String {
             format!("the job's last run, started at {begun}: {}", latest.unwrap_or_default())
         }
     };
+    let paused = health.paused_until_ms.map(|until| format!("; paused until {}", time(until)));
     let next = match &job.schedule {
         _ if job.is_overdue => "; the next run is overdue".to_owned(),
-        Some(schedule) => format!("; the next run is due at {}", time(schedule.next_stamp_ms)),
+        Some(_) => format!("; the next run is due at {}", time(health.next_run_ms)),
         None => String::new(),
     };
-    format!("{name}: {last}{next}")
+    format!("{name}: {last}{}{next}", paused.unwrap_or_default())
 }
 
 impl Scope {

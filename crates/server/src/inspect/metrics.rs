@@ -63,9 +63,10 @@ impl fmt::Debug for ProblemMetrics {
 impl Collector for ProblemMetrics {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let (mut writer, counts) = (Writer(encoder), self.latest.lock().clone());
-        let causes = Cause::ALL.iter().filter(|it| **it != Cause::Other).map(Cause::to_string);
+        let causes = Cause::ALL.iter().filter(|cause| cause.occurs_on_servers());
+        let causes = causes.map(|&cause| (cause.to_string(), counts.causes[cause as usize]));
         let help = "Problems that `lockkeeper explain` reports";
-        writer.gauges("problems", help, "cause", causes.zip(counts.causes))?;
+        writer.gauges("problems", help, "cause", causes)?;
         let is_partial = counts.complete_at.is_none_or(|at| at.elapsed() > AGE_MAX);
         let help = "1 if the analysis behind the problem counts is incomplete or out of date";
         encode_gauge(&mut writer.0, "problems_partial", help, u64::from(is_partial))?;

@@ -77,6 +77,7 @@ pub(super) const fn symbol(state: &RunState) -> &'static str {
         RunState::Completed => "✓",
         RunState::Marked => "M",
         RunState::Superseded => "»",
+        RunState::Skipped => "‖",
         RunState::Failed => "✕",
         RunState::Interrupted => "!",
         RunState::Missed => "–",

@@ -259,6 +259,7 @@ fn print(jobs: &[Checked]) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
+    use lockkeeper_api::jobs::RunId;
     use lockkeeper_wire::native;
 
     use super::*;
@@ -270,5 +271,57 @@ mod tests {
         let described = describe(&health, &JobProblem::Hung(7), false);
         assert!(described.repairs.is_empty() && described.advice.contains("process 42 on site1"));
         assert_eq!(describe(&health, &JobProblem::Hung(7), true).repairs[0][0], "unlock");
+    }
+
+    /// Examines an hourly job one minute after its run at 10:00. The pauses are in hours.
+    fn paused_job(pauses: &[(u64, u64, &str)]) -> JobHealth {
+        const HOUR_MS: u64 = 3_600_000;
+        let pause = |&(from, until, reason): &(u64, u64, &str)| native::Pause {
+            from_stamp_ms: from * HOUR_MS,
+            until_stamp_ms: until * HOUR_MS,
+            reason: reason.to_owned(),
+            ..native::Pause::default()
+        };
+        let job = native::Once {
+            name: "sync".to_owned(),
+            state: native::once::State::Done.into(),
+            host: "site1".to_owned(),
+            attempts: vec![7],
+            asked_stamp_ms: 10 * HOUR_MS,
+            begun_stamp_ms: 10 * HOUR_MS,
+            every_ms: HOUR_MS,
+            pauses: pauses.iter().map(pause).collect(),
+            ..Default::default()
+        };
+        JobHealth::of(job.into(), None, 10 * HOUR_MS + 60_000)
+    }
+
+    #[test]
+    fn ignored_pause_names_the_host_and_repeats_the_pause() {
+        let health = paused_job(&[(9, 12, "-a freeze"), (12, 14, "")]);
+
+        let checked = Checked::of_job(&health, true, false);
+
+        assert_eq!(checked.failure, Some("pause_ignored"));
+        assert_eq!(checked.state, "completed, PAUSE IGNORED, paused until 1970-01-01T14:00:00Z");
+        let (_, problem) = &checked.details[0];
+        assert!(problem.why[0].contains("on site1"), "{problem:?}");
+        let repeat =
+            ["once", "pause", "sync", "--until", "1970-01-01T12:00:00Z", "--reason=-a freeze"];
+        assert_eq!(problem.repairs, [repeat]);
+    }
+
+    #[test]
+    fn advice_for_an_ignored_pause_that_has_ended_keeps_the_planned_ones() {
+        let repair = |pauses| {
+            let problem = JobProblem::PauseIgnored(RunId::Token(7));
+            paused_job(pauses).describe(&problem).repairs[0].join(" ")
+        };
+
+        assert_eq!(repair(&[(8, 9, "")]), "once resume sync");
+        assert_eq!(
+            repair(&[(8, 9, ""), (20, 21, "")]),
+            "once pause sync --from 1970-01-01T20:00:00Z --until 1970-01-01T21:00:00Z"
+        );
     }
 }

@@ -5,7 +5,7 @@ use std::io;
 use lockkeeper::views::{Once, OnceSchedule, OnceState};
 use lockkeeper_api::jobs::JobHealth;
 
-use super::listing;
+use super::{listing, pause};
 use crate::args::{Global, Output};
 use crate::connect::target::Target;
 use crate::output::exit::Failure;
@@ -55,7 +55,7 @@ pub(super) async fn run(global: &Global, name: &str) -> Result<(), Failure> {
     if let Some(restore) = restore {
         output::line(restore.describe(local_time))?;
     }
-    for state in [RunState::Missed, RunState::Unknown] {
+    for state in [RunState::Missed, RunState::Unknown, RunState::Skipped] {
         let times = shown.recent_times.iter().filter(|time| time.state == state);
         let times: Vec<_> = times.map(|time| time.at.to_string()).collect();
         if key.schedule.is_some() && !times.is_empty() {
@@ -101,14 +101,18 @@ fn print_record(health: &JobHealth) -> Result<(), Failure> {
             if has_run {
                 row("scheduled", scheduled_time(times.at_stamp_ms, Some(times)));
             }
-            let label = if times.next_stamp_ms <= now_ms() { "due since" } else { "next" };
-            row(label, scheduled_time(times.next_stamp_ms, Some(times)));
+            let label = if health.next_run_ms <= now_ms() { "due since" } else { "next" };
+            row(label, scheduled_time(health.next_run_ms, Some(times)));
         }
         None => {
             let label = if key.every.is_some() { "counts for" } else { "asked for" };
             row(label, format!("{} (client clock)", local_time(key.asked_stamp_ms)));
         }
     }
+    for period in health.pauses() {
+        row("pause", pause::describe(key, period));
+    }
+
     let process = if key.pid == 0 { String::new() } else { format!(", process {}", key.pid) };
     let host = if key.host.is_empty() { "?".to_owned() } else { Printable(&key.host).to_string() };
     let label = if has_run { "begun" } else { "registered" };
