@@ -309,6 +309,7 @@ groups:
             released. Use one protocol for all of its clients.
 
   # A recurring job is named in the label `key`. One-time keys share an alert for each `prefix`.
+  # A time that a pause has skipped is no problem, so no rule needs to exclude paused jobs.
   #
   # Only servers with a current scan of the jobs count. While there is none, such as during an
   # election or a restart, each rule repeats its own alerts, because nothing has repaired the jobs.
@@ -389,6 +390,7 @@ groups:
           description: >-
             Run `lockkeeper once check KEY`, and retry each listed time or mark it as completed.
             If a later success makes up for earlier times, call the job with --self-repairing.
+            To skip future times without an alert, use `lockkeeper once pause`.
 
       - alert: LockkeeperOnceNeedsTrust
         expr: |

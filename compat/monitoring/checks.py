@@ -35,6 +35,7 @@ VARIABLES = {
     "$__interval": "5s",
 }
 FAILING_JOBS = ("failing/interval", "failing/schedule")
+PAUSED = "reports/paused"
 NIGHTLY = "reports/nightly"
 
 totals = Counter()
@@ -244,10 +245,22 @@ def check_healthy_cluster() -> None:
             options = "--workers 4 --sessions 2 --duration 2s --warm-up 0s --ttl 2s"
             run(PROGRAM, "bench", workload, *options.split())
         run(PROGRAM, "once", "jobs/succeeds", "--keep=1d", "--", "true")
+        run(PROGRAM, "once", PAUSED, "--every", "20s", "--", "true")
+        tomorrow = time.strftime("%FT%TZ", time.gmtime(time.time() + 86_400))
+        run(PROGRAM, "once", "pause", PAUSED, "--until", tomorrow)
         run(PROGRAM, "cluster", "snapshot", "backup")
         wait_for_query("time() - max(lockkeeper_last_backup_timestamp_seconds) < 60")
         wait_for_evaluation()
         assert not active_alerts(), active_alerts()
+
+
+def check_paused_job() -> None:
+    with check("a job that has been paused for several intervals has raised no alert"):
+        selector = f'{{key="{PAUSED}"}}'
+        wait_for_query(f"min(lockkeeper_job_paused{selector}) == 1")
+        wait_for_query(f"time() - lockkeeper_job_last_success_timestamp_seconds{selector} > 60", 90)
+        assert query(f"min(lockkeeper_job_next_run_timestamp_seconds{selector}) > time()")
+        assert not query(f"count_over_time(ALERTS{selector}[1h])")
 
 
 def repeat_job(key: str, timing: tuple[str, ...], script: str) -> None:
@@ -400,6 +413,7 @@ def main() -> int:
         check_lasting_alerts(lasting, "while further runs fail")
         check_server_faults()
         check_lasting_alerts(lasting, "through elections and restarts")
+        check_paused_job()
         check_rules()
         check_dashboard(started)
     finally:

@@ -6,7 +6,7 @@
 set -euo pipefail
 # shellcheck source=compat/etcd/lib.sh
 . "$(dirname "$0")/../etcd/lib.sh"
-supervise 218 900 "$@"
+supervise 219 900 "$@"
 program=$(command -v "${1:-}") || { echo "usage: $0 PROGRAM" >&2; exit 2; }
 program=$(realpath "$program")
 here=$root/compat/monitoring
