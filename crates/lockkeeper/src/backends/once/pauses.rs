@@ -23,8 +23,13 @@ impl Record {
         mut self,
         stored: Option<&[u8]>,
     ) -> Result<Self, Rejection> {
-        if let Some(stored) = stored.filter(|_| self.is_recurring()) {
-            self.state.join_pauses(parse(stored)?);
+        let Some(stored) = stored.filter(|_| self.is_recurring()) else { return Ok(self) };
+        let pauses = parse(stored)?;
+
+        // A backlog that already omits the skipped times stays exactly as a server would have it.
+        match pauses.periods.iter().any(|pause| self.notes_as_missed(pause)) {
+            true => self.state.join_pauses(pauses),
+            false => self.state.pauses = pauses,
         }
         Ok(self)
     }
@@ -99,7 +104,13 @@ mod tests {
     }
 
     fn pause_until(until_ms: u64) -> PauseChange<'static> {
-        PauseChange::Add { from: None, until: Stamp(until_ms), reason: "", previous: None, last: None }
+        PauseChange::Add {
+            from: None,
+            until: Stamp(until_ms),
+            reason: "",
+            previous: None,
+            last: None,
+        }
     }
 
     #[test]

@@ -149,7 +149,7 @@ fn times_inside_a_pause_are_refused_and_never_missed() {
     assert!(stores.pause(&nightly, Some(time(1, 0)..time(4, 0))));
 
     assert_eq!(stores.call(call(&nightly, 1, 3)), Rejected(Code::Paused));
-    assert_eq!(stores.call(call(&nightly, 2, 3)), Rejected(Code::Paused));
+    assert_eq!(stores.call(call(&nightly, 2, 4)), Rejected(Code::Paused));
     assert!(stores.pause(&nightly, None));
     assert_eq!(stores.call(call(&nightly, 3, 3)), Ran);
     assert!(stores.record.state.repairs.iter().all(|it| it.backlog.ranges.is_empty()));
