@@ -3,7 +3,9 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 
+use lockkeeper_wire::native::resolve_once::Resolution;
 use lockkeeper_wire::native::response::Body;
+use lockkeeper_wire::native::{self as wire, request};
 use serde_json::{Value, json};
 
 use crate::harness::{Running, acquire, eventually, fresh_id};
@@ -325,6 +327,46 @@ fn call_that_is_nearer_to_the_next_time_can_only_take_over() {
     assert_eq!(api.ok("once/begin", &takeover)["token"], begun["token"]);
     api.ok("once/end", &end(&takeover, &begun, "completed"));
     api.fails("once/begin", &request(0), LATE);
+}
+
+#[test]
+fn paused_call_ends_its_handle_and_can_be_repeated() {
+    const PAUSED: (u16, &str) = (409, "LK-PAUSED");
+    let server = Running::start();
+    let api = Api(&server, "");
+    let request = |name, every_ms| with(&api.request(name), json!({ "every_ms": every_ms }));
+    let mut operator = server.connect();
+    let mut change = |id, name: &str, resolution| {
+        let resolve = wire::ResolveOnce { name: name.to_owned(), if_token: 0, resolution };
+        let response = operator.call_with_retry(id, &request::Body::ResolveOnce(resolve));
+        assert!(!matches!(response, Body::Refused(_)), "{response:?}");
+    };
+
+    let (first, lost) = (request("due", 1_000), request("lost", HOUR_MS));
+    api.ok("once/end", &end(&first, &api.ok("once/begin", &first), "completed"));
+    api.unlock("lost", &api.ok("once/begin", &lost)["token"], true);
+    let until_stamp_ms = jiff::Timestamp::now().as_millisecond().unsigned_abs() + HOUR_MS;
+    let pause = Some(Resolution::Paused(wire::Pause { until_stamp_ms, ..Default::default() }));
+    change(1, "due", pause.clone());
+    change(2, "lost", pause);
+
+    // A pause must not hide that a run has started.
+    api.ok("release", &handle(&lost));
+    api.fails("once/begin", &lost, LOST);
+
+    eventually("the interval has passed", || {
+        api.post("once/begin", &request("due", 1_000)).0 != 200
+    });
+    let refused = request("due", 1_000);
+    let rejection = api.fails("once/begin", &refused, PAUSED);
+    assert_eq!(api.get("lock?name=due")["holder_count"], 0);
+    assert_eq!(api.get("sessions")["sessions"], json!([]));
+    // The repetition stands for a lost response.
+    assert_eq!(api.fails("once/begin", &refused, PAUSED), rejection);
+
+    change(3, "due", Some(Resolution::Resumed(wire::Resume { last: None })));
+    api.fails("once/begin", &refused, LOST);
+    assert_eq!(api.ok("once/begin", &request("due", 1_000))["run"], true);
 }
 
 #[test]

@@ -4,7 +4,7 @@
 //! does not know whether it has started an attempt. While its session lives, it retries or undoes
 //! the request. After the session has ended, it recognizes the attempt by its [`Origin`].
 
-use lockkeeper_jobs::Call;
+use lockkeeper_jobs::{Call, Error, Holder, Store};
 use serde::{Deserialize, Serialize};
 
 use super::{Begin, Begun, End, RunKind};
@@ -45,6 +45,24 @@ impl StateMachine {
         let rules = self.job_rules();
         let Ok(call) = Call::new(*begin, kind, rules) else { return false };
         self.once.get(name).is_some_and(|record| record.has_completed(&call, now, rules))
+    }
+
+    /// Returns the refusal of a call that a pause keeps from starting a run.
+    #[must_use]
+    pub fn pause_refusal(
+        &self,
+        name: &str,
+        (begin, kind): (&Begin<'_>, Option<&RunKind>),
+        now: Stamp,
+    ) -> Option<Refusal> {
+        let rules = self.job_rules();
+        let call = Call::new(*begin, kind, rules).ok()?;
+        let holder = Holder { token: Token(0), host: "", pid: 0, at: now };
+        let store = Store { rules, leader_time: Some(now), gap: None };
+
+        // The call changes only this copy of the record.
+        let error = self.once.get(name)?.begin(&call, &holder, &store).err()?;
+        matches!(error, Error::Paused { .. }).then(|| error.into())
     }
 
     /// Returns the origin of the key's latest attempt that ended without an outcome, while that

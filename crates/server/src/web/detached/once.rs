@@ -156,7 +156,8 @@ impl Call<'_> {
         Ok(self.state(|state| completed(state, name).filter(|_| state.is_replay(name, begin))))
     }
 
-    /// Serves a call whose handle has ended, possibly with a replay whose response was lost.
+    /// Serves a call whose handle has ended, possibly with a replay or a refusal whose response was
+    /// lost.
     async fn repeat_replay(&self, job: &BeginJob, begin: &Begin<'_>) -> Result<JobState> {
         let (name, asked) = (&*job.name, begin.schedule.asked);
         let prepared = self.prepare(job, self.schedule(job, asked).await?, asked).await?;
@@ -164,7 +165,12 @@ impl Call<'_> {
         if let Some(refusal) = prepared.refusal {
             return Err(refusal.into());
         }
+
         let (call, now) = ((begin, prepared.kind.as_ref()), Stamp(self.server.clock.wall_ms()));
+        if let Some(refusal) = self.state(|state| state.pause_refusal(name, call, now)) {
+            return Err(self.refused(&refusal, Some(name)));
+        }
+
         let replay = self
             .state(|state| completed(state, name).filter(|_| state.has_completed(name, call, now)));
         let warnings = Vec::from_iter(prepared.replay_warning);
