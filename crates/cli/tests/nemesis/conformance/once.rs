@@ -1,13 +1,16 @@
 //! Conformance tests of run-once jobs across languages and releases.
 
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use jiff::{SignedDuration, Timestamp};
+use lockkeeper::Schedule;
 use lockkeeper_test_support::cluster::Cluster;
 use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
 
-use super::agent::{Call, Language, languages};
+use super::agent::{Call, Language, TIMEOUT, languages};
 use super::{LONG_TTL, Subject, finish, start};
 use crate::servers::{LOCKKEEPER, run};
 
@@ -186,5 +189,44 @@ pub(crate) async fn scheduled_job_runs_once_across_languages() {
         first.then("once", job((hour + 5) % 24)).expect_error("LK-LATE-CALL").await;
         store(first, job(hour), &json!(index)).await;
     }
+
+    join_all(subjects.iter().zip(&clients).map(|(subject, client)| check_pauses(subject, client)))
+        .await;
     finish(&subjects).await;
+}
+
+/// Checks that a paused schedule and a paused interval run nothing, and keep no lock.
+async fn check_pauses(subject: &Subject, client: &Call) {
+    const MINUTELY: &str = "* * * * *";
+    let admin = subject.rival.admin();
+    let until = SystemTime::now() + Duration::from_hours(1);
+
+    let key = format!("{}/paused-schedule", subject.lock);
+    let schedule = Schedule::in_zone(MINUTELY, "UTC").expect("invalid schedule");
+    let request = subject.rival.once(&key).keep(Duration::from_hours(1)).schedule(schedule);
+    request.set_schedule().await.expect("failed to register the job");
+    admin.pause(&key, None, until, "freeze").await.expect("failed to pause the schedule");
+    let job = json!({ "key": key, "schedule": MINUTELY, "zone": "UTC" });
+    client.then("once", job).expect_error("LK-PAUSED").await;
+    let guard = subject.rival.lock(&key).wait_at_most(TIMEOUT).acquire().await;
+    drop(guard.expect("the paused call has kept its lock"));
+
+    let key = format!("{}/paused-interval", subject.lock);
+    let job = json!({ "key": key, "every_ms": 1_000 });
+    store(client, job.clone(), &json!("before")).await;
+    admin.pause(&key, None, until, "").await.expect("failed to pause the interval");
+    // The job replays until its interval has passed.
+    let limit = Instant::now() + TIMEOUT;
+    loop {
+        let mut once = client.then("once", job.clone());
+        let end = once.expect_one_of(&["result", "error"]).await;
+        if end.code == "LK-PAUSED" {
+            break;
+        }
+        assert!(end.value == "before" && Instant::now() < limit, "{once:?}: {end:?}");
+        sleep(Duration::from_millis(100)).await;
+    }
+
+    admin.resume(&key).await.expect("failed to resume the interval");
+    store(client, job, &json!("after")).await;
 }

@@ -219,7 +219,7 @@ pub(crate) async fn job_that_is_cancelled_during_an_outage_can_be_retried() {
     for id in INITIAL_SERVERS {
         harness.servers.lock().kill(id);
     }
-    join_all(jobs.into_iter().zip(clients).map(async |(mut job, (mut hold, _))| {
+    join_all(jobs.into_iter().zip(clients).map(|(mut job, (mut hold, _))| async move {
         job.cancel();
         job.expect("cancelled").await;
         hold.expect("lost").await;
