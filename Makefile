@@ -149,7 +149,7 @@ clients: ## Tests the clients in other languages, their guides and their example
 # --- Long-running tests ---------------------------------------------------------------------------
 
 FUZZ_TARGETS := wire jute commands apply state frames messages image log grpc json authority sasl consul
-LONG := soak proof chaos crash-loop payments conformance python-git-install python-matrix http-clients http-suites stress endurance engines java-backends backend-faults backend-faults-build etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix spring fuzz zookeeper-suites zookeeper-kafka zookeeper-handover overload portable macos-check dist-test
+LONG := soak proof chaos crash-loop payments job-model conformance python-git-install python-matrix http-clients http-suites stress endurance engines java-backends backend-faults backend-faults-build etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix spring fuzz zookeeper-suites zookeeper-kafka zookeeper-handover overload portable macos-check dist-test
 .PHONY: all all-status packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%)
 
 ## Runs every suite that has not passed with its current inputs, continuing after failures. Requires
@@ -192,6 +192,13 @@ crash-loop: packages
 ## Usage: make payments [NEMESIS_SEED=…]
 payments:
 	PAYMENTS=1000 $(NEMESIS) payments_are_made_once --exact
+
+## Compares every view of a scheduled job with a model, during random steps on a server, etcd and
+## ZooKeeper. Run after changing the states, the repairs or the pauses of jobs.
+## Usage: make job-model [SEEDS=20] [FROM=…] [LENGTH=80] [STORE=server|etcd|zookeeper]
+job-model: tools
+	JOB_MODEL_FROM=$(or $(FROM),$$(date +%s)) JOB_MODEL_SEEDS=$(or $(SEEDS),20) JOB_MODEL_STEPS=$(or $(LENGTH),80) \
+		$(NEXTEST) --no-capture -E 'test(/^job_model::.*$(STORE)/)'
 
 ## Runs the whole conformance suite on all clients, including random faults and 1,000 payments.
 ## Run after changing a client.

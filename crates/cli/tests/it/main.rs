@@ -27,6 +27,7 @@ mod flock;
 mod home;
 mod incidents;
 mod job_metrics;
+mod job_model;
 mod lock_sets;
 mod locks;
 mod logs;
