@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use procfs::ProcResult;
-use procfs::process::{FDPermissions, Process, StatFlags};
+use procfs::process::Process;
 use rustix::process::{Pid, Signal};
 
 /// A set of signal numbers.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SignalMask(u64);
 
 impl SignalMask {
@@ -86,17 +86,6 @@ pub(crate) fn bytes_written(process: Pid) -> ProcResult<u64> {
 /// Reads a link of a process. Following it could block on an unresponsive file system.
 pub(crate) fn link(process: Pid, name: &str) -> Option<PathBuf> {
     fs::read_link(format!("/proc/{process}/{name}")).ok()
-}
-
-/// Returns the links of the files that a forked process can read, or nothing once it has executed
-/// a program.
-pub(crate) fn inputs_before_exec(process: Pid) -> ProcResult<Vec<PathBuf>> {
-    let opened = open(process)?;
-    if opened.stat()?.flags & StatFlags::PF_FORKNOEXEC.bits() == 0 {
-        return Ok(Vec::new());
-    }
-    let inputs = opened.fd()?.flatten().filter(|it| it.mode().contains(FDPermissions::READ));
-    Ok(inputs.filter_map(|it| link(process, &format!("fd/{}", it.fd))).collect())
 }
 
 /// Iterates over all visible processes.

@@ -600,7 +600,6 @@ impl Guardian<'_> {
         }
 
         if self.exited.is_some_and(|exited| now().since(exited) >= DRAIN_TIMEOUT) {
-            self.processes.end_drain();
             self.handle_remaining(remaining);
         }
         false

@@ -121,11 +121,6 @@ impl ProcessTree {
         self.workers.as_ref()?.first_failure()
     }
 
-    /// Notes that the remaining workers have outlived the command's exit.
-    pub(crate) fn end_drain(&mut self) {
-        self.workers.iter_mut().for_each(Workers::end_drain);
-    }
-
     /// From now on, neither waits for daemons nor signals them.
     pub(crate) const fn spare_daemons(&mut self) {
         self.spares_daemons = true;
@@ -257,7 +252,7 @@ impl ProcessTree {
 
             self.signalled.remove(&process);
             if !is_daemon {
-                workers.note_exit(process, name, exit_code_of(status));
+                workers.note_exit(process, name, status);
             }
         }
     }

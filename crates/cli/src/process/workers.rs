@@ -1,18 +1,14 @@
 //! Notes whether a command's workers have succeeded.
 //!
-//! A worker that outlives the command has no other parent that could report its failure.
+//! A worker that outlives the command has no other parent that could report its failure. What
+//! happened to a worker before the command exited is for the command to check.
 
-use std::collections::HashSet;
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::collections::HashMap;
 
-use rustix::process::{Pid, Signal, getpid};
+use rustix::process::{Pid, WaitStatus};
 
-use crate::platform::proc;
-
-/// The signals with which a script stops its helpers when it exits.
-const STOP_SIGNALS: [Signal; 5] =
-    [Signal::TERM, Signal::KILL, Signal::INT, Signal::HUP, Signal::PIPE];
+use super::process_tree::exit_code_of;
+use crate::platform::proc::{self, SignalMask};
 
 /// A worker that failed or was killed after the command had exited.
 #[derive(Clone, Debug)]
@@ -26,47 +22,26 @@ pub(crate) struct FailedWorker {
 /// The workers of a command that has exited.
 #[derive(Debug)]
 pub(super) struct Workers {
-    /// Whether processes may still be ending together with the command.
-    is_draining: bool,
-    /// The processes that had exited before the command, or that filter a pipe. A `grep -v` on the
-    /// command's log exits with 1 if the log is empty.
-    ending_with_command: HashSet<Pid>,
+    /// The signals that each process had been sent when the command exited. A fatal signal stays
+    /// pending until its process is reaped.
+    signalled: HashMap<Pid, SignalMask>,
     first_failure: Option<FailedWorker>,
 }
 
 impl Workers {
     /// Call this when the command has exited, with its descendants.
     pub(super) fn new(descendants: impl Iterator<Item = Pid>) -> Self {
-        let inherited = proc::link(getpid(), "fd/0");
-        let is_own_pipe = |link: &Path| {
-            link.as_os_str().as_bytes().starts_with(b"pipe:") && Some(link) != inherited.as_deref()
-        };
-        // A shell that has only just forked a filter has not yet made the pipe its stdin.
-        let ends_with_command = |process: &Pid| {
-            proc::inputs_before_exec(*process).is_ok_and(|it| it.iter().any(|it| is_own_pipe(it)))
-                || proc::link(*process, "fd/0").is_none_or(|stdin| is_own_pipe(&stdin))
-        };
-
-        Self {
-            is_draining: true,
-            ending_with_command: descendants.filter(ends_with_command).collect(),
-            first_failure: None,
-        }
-    }
-
-    /// From now on, every failure counts.
-    pub(super) const fn end_drain(&mut self) {
-        self.is_draining = false;
+        let pending = |process| Some((process, proc::pending(process).ok()?));
+        Self { signalled: descendants.filter_map(pending).collect(), first_failure: None }
     }
 
     /// Notes that a worker has exited.
-    pub(super) fn note_exit(&mut self, process: Pid, name: String, exit_code: u8) {
-        let is_stop_signal = |signal: &Signal| i32::from(exit_code) == 128 + signal.as_raw();
-        let is_part_of_exit = self.is_draining
-            && (self.ending_with_command.contains(&process)
-                || STOP_SIGNALS.iter().any(is_stop_signal));
+    pub(super) fn note_exit(&mut self, process: Pid, name: String, status: WaitStatus) {
+        let earlier = self.signalled.remove(&process).unwrap_or_default();
+        let was_killed_earlier = status.terminating_signal().is_some_and(|it| earlier.contains(it));
 
-        if exit_code != 0 && !is_part_of_exit {
+        let exit_code = exit_code_of(status);
+        if exit_code != 0 && !was_killed_earlier {
             self.first_failure.get_or_insert(FailedWorker { process, name, exit_code });
         }
     }

@@ -144,6 +144,7 @@ fn job_completes_only_with_its_workers() {
 fn job_fails_with_a_worker_but_not_with_a_helper() {
     // The workers end soon after the command, or when the lock has said that it waits for them.
     let soon = "while kill -0 $$ 2> /dev/null; do sleep 0.02; done; sleep 0.2";
+    let started = "until grep -q sleep /proc/$!/comm; do sleep 0.02; done";
     let cases = [
         ("", format!("({soon}; exit 3) &"), 3),
         ("", "(sh work; exit 3) &".to_owned(), 3),
@@ -154,9 +155,13 @@ fn job_fails_with_a_worker_but_not_with_a_helper() {
         ("--wait-for command", format!("({soon}; exit 3) &"), 0),
         ("--wait-for all", format!("({soon}; exec setsid false) &"), 0),
         ("", format!("({soon}) &"), 0),
-        ("", "sleep 100 & trap \"kill $!\" EXIT".to_owned(), 0),
+        ("", format!("true | ({soon}; exit 3) &"), 3),
+        ("", format!("({soon}; kill -9 $BASHPID) &"), 137),
+        ("", format!("({soon}; kill $BASHPID) &"), 143),
+        ("", format!("sleep 100 & trap \"kill $!\" EXIT; {started}"), 0),
         ("", "sleep 100 & kill -9 $!".to_owned(), 0),
-        ("", "exec 2> >(grep -v noise >&2); echo noise >&2".to_owned(), 0),
+        ("", "exec 2> >(grep -v noise >&2); echo noise >&2".to_owned(), 1),
+        ("", "exec 2> >(grep -v noise >&2 || true); echo noise >&2".to_owned(), 0),
         ("", "false & wait $! || true".to_owned(), 0),
     ];
 
