@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use lockkeeper_test_support::cluster::Cluster;
+use lockkeeper_test_support::wait::wait_for;
 use tokio::runtime::Runtime;
 
 use crate::home::{Finished, Home, LOCKKEEPER};
@@ -95,7 +96,12 @@ impl Release {
         restore.args(["cluster", "restore", "--clients-are-stopped"]);
         let has_drill = program == Path::new(LOCKKEEPER) || self.feature_level() >= 4;
         restore.args(has_drill.then_some("--drill")).arg("--data-dir");
-        Finished::run(restore.arg(server.data_dir(1)).arg(self.file(backup))).assert(0, &[]);
+        restore.arg(server.data_dir(1)).arg(self.file(backup));
+
+        // The backups name ephemeral ports, on which another test's server may be listening.
+        let is_decided = |restored: &Finished| !restored.stderr.contains("is still running");
+        let attempt = || Some(Finished::run(&mut restore)).filter(is_decided);
+        wait_for("the old servers' ports to be free", attempt).assert(0, &[]);
         server
     }
 
