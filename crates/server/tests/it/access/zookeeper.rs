@@ -174,4 +174,8 @@ fn reading_a_run_once_record_requires_write_permission() {
     secured.allow_only(Some((wire::Right::Read, "*")));
     assert_eq!(zk.children("/a/lockkeeper-once"), ["job"]);
     assert_eq!(zk.fails(&get_data(record, false)), ErrorCode::NO_AUTH);
+
+    let read = ReadOp::GetData(Read { path: Some(record), watch: false });
+    let (_, body) = zk.call(&Request::MultiRead(Multi::of([read])));
+    assert_eq!(results(&body), ["error -102"]);
 }

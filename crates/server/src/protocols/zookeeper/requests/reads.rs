@@ -194,14 +194,20 @@ impl Reader<'_> {
         Ok(stat(&node?.stat))
     }
 
-    fn get_data(&self, read: Read<'_>) -> Result<Reply<'_>, Failed> {
-        let path = read.path.ok_or(NULL_PATH)?;
+    /// Returns a znode whose data the client may read.
+    fn with_readable_data(&self, path: &str) -> Result<NodeView<'_>, Failed> {
         let node = self.readable(path)?;
         // The run-once record of a `zookeeper://` client contains a job's output.
         let is_record = path.rsplit('/').nth(1) == Some("lockkeeper-once");
         if is_record && !self.shared.allows(self.machine.access(), self.ids, Right::Write, path) {
             return Err(ErrorCode::NO_AUTH);
         }
+        Ok(node)
+    }
+
+    fn get_data(&self, read: Read<'_>) -> Result<Reply<'_>, Failed> {
+        let path = read.path.ok_or(NULL_PATH)?;
+        let node = self.with_readable_data(path)?;
         if read.watch {
             self.watch(path, Table::Data, mode::STANDARD);
         }
@@ -328,7 +334,7 @@ impl Reader<'_> {
 
     fn read_data(&self, path: Option<&str>) -> Result<OpResult<'_>, Failed> {
         let path = path.ok_or(NULL_PATH)?;
-        let node = self.readable(path)?;
+        let node = self.with_readable_data(path)?;
         Ok(OpResult::Data { data: node.data, stat: stat(&node.stat) })
     }
 
