@@ -51,7 +51,7 @@ pub use machine::{Counts, FeatureLevel, OldCluster, Part, Silence, StateMachine}
 pub use model::*;
 pub use once::{
     Again, Begin, Begun, Calendar, End, Mark, OnceCounts, OnceSpace, OnceStatus, OnceView, Origin,
-    Output, PastRun, Resolution, Rules, RunKind, RunOutcome, Schedule, ScheduleCheck,
+    Output, PastRun, PauseChange, Resolution, Rules, RunKind, RunOutcome, Schedule, ScheduleCheck,
     ScheduledTimes,
 };
 pub use sessions::{Lease, Owner, SessionView, ZOOKEEPER_PROGRAM};

@@ -76,7 +76,14 @@ impl Record {
             return if is_other { Err(Error::OtherInput) } else { Ok(Decision::unchanged(begun)) };
         }
 
-        let is_due = self.is_due(&run, call, store.rules)?;
+        let is_due = self.is_due(&run, call, store.rules);
+        // An operator retries the latest run with a one-time call.
+        let may_be_paused = !self.pauses.is_empty() && !options.is_repair && run.every_ms > 0;
+        if may_be_paused && matches!(is_due, Ok(true) | Err(Error::Superseded)) {
+            self.pauses.admit(&run.clone().following(self.newest(), store.rules))?;
+        }
+
+        let is_due = is_due?;
         let gap = store.gap.filter(|gap| match &run.calendar {
             Some(calendar) => calendar.times.may_have_run_during(gap),
             None => begin.schedule.may_have_run_during(gap, self.newest()),
@@ -100,6 +107,9 @@ impl Record {
         if !is_due && let Some(begun) = self.reply_without_retry(begin.again)? {
             let must_store = self.adopt_schedule(run, options.check, store.rules);
             return Ok(Decision { begun, must_store });
+        }
+        if may_be_paused && !is_due {
+            self.pauses.admit(&run)?;
         }
         if store.rules >= Rules::Schedules {
             self.archive_latest(store.rules);

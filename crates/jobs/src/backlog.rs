@@ -6,9 +6,11 @@
 //!
 //! Everything here requires [`Rules::Lasting`].
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
-use crate::{Call, Failure, PastRun, Record, Rules, Run, ScheduledTimes, Stamp};
+use crate::{Calendar, Call, Failure, PastRun, Pauses, Record, Rules, Run, ScheduledTimes, Stamp};
 
 /// The number of ranges beyond which the oldest are merged into the summary.
 const RANGES_MAX: usize = 100;
@@ -21,7 +23,7 @@ const SPLITS_MAX: usize = 10;
 pub struct TimeRange {
     /// The first time, or an earlier moment after the time before it.
     pub first: Stamp,
-    /// The last time.
+    /// The last time, or a later moment before the time after it.
     pub last: Stamp,
     /// Whether work may have been done for these times. Otherwise, they were missed.
     pub was_started: bool,
@@ -119,36 +121,66 @@ impl Backlog {
         stored.next.max(self.examined_until).max(after(self.acknowledged))
     }
 
-    /// Notes the times between the `stored` run and `own.at` as missed. A time before `known_since`
-    /// may have run before a restore.
-    fn note_missed(&mut self, stored: &ScheduledTimes, own: &ScheduledTimes, known_since: Stamp) {
-        let (first, last) = (self.unexamined_since(stored), own.previous);
-        if first <= last {
-            let was_started = first < known_since;
-            self.insert(TimeRange { first, last, was_started, is_retriable: true }, None);
+    /// Adds the times of a period that are not skipped.
+    fn insert_missed(&mut self, stored: &Stored<'_>, last: Stamp, is_retriable: bool) {
+        let first = self.unexamined_since(&stored.calendar.times);
+        for (first, last) in stored.pauses.outside(first, last, Some(&stored.calendar)) {
+            let was_started = first < stored.known_since;
+            self.insert(TimeRange { first, last, was_started, is_retriable }, None);
         }
+    }
+
+    /// Notes the times between the `stored` run and `own.at` as missed.
+    fn note_missed(&mut self, stored: &Stored<'_>, own: &ScheduledTimes) {
+        self.insert_missed(stored, own.previous, true);
         self.examined_until = self.examined_until.max(own.at);
     }
 
-    /// Ends the `stored` schedule at `now`. `due` is the first time of the new one. If it has
-    /// passed, it takes the place of one missed time.
-    fn end_schedule(
-        &mut self,
-        stored: &ScheduledTimes,
-        delay_ms: u64,
-        known_since: Stamp,
-        (due, now): (Stamp, Stamp),
-    ) {
-        let first = self.unexamined_since(stored);
-        let is_replaced = due <= now && now < stored.after_next;
-        // Of the later times, the store knows only that they are not after `now`.
-        let last = if now < stored.after_next { stored.next } else { now };
-        if now > stored.overdue_after(delay_ms) && first <= last && !is_replaced {
-            let range =
-                TimeRange { first, last, was_started: first < known_since, is_retriable: false };
-            self.insert(range, None);
-        }
+    /// Removes the skipped times from the missed ones. `schedule` is the present schedule.
+    pub(crate) fn remove_skipped(&mut self, pauses: &Pauses, schedule: Option<&Calendar>) {
+        let parts_of = |range: TimeRange| {
+            let schedule = schedule.filter(|_| range.is_retriable);
+            let parts = match range.was_started {
+                true => vec![(range.first, range.last)],
+                false => pauses.outside(range.first, range.last, schedule),
+            };
+            parts.into_iter().map(move |(first, last)| TimeRange { first, last, ..range })
+        };
+        self.ranges = self.ranges.iter().copied().flat_map(parts_of).collect();
     }
+
+    /// Ends the `stored` schedule at `now`. `due` is the first time of the new one. If it has
+    /// passed, it takes the place of a single missed time that is near to it.
+    fn end_schedule(&mut self, stored: &Stored<'_>, due: Stamp, now: Stamp, rules: Rules) {
+        let pending = stored.pauses.pending_after(&stored.calendar);
+        let overdue_after = match stored.pauses.covers(pending.next) {
+            true => stored.pauses.overdue_after(&pending, stored.start_delay_ms),
+            false => pending.overdue_after(stored.start_delay_ms),
+        };
+        let is_steady = rules >= Rules::Steady;
+        let stands_for_later_time =
+            is_steady && due.0 > pending.next.0.midpoint(pending.after_next.0);
+        let is_replaced = due <= now && now < pending.after_next && !stands_for_later_time;
+        if now <= overdue_after || is_replaced {
+            return;
+        }
+
+        // Of the later times, the store knows only that they are not after `now`. If the range
+        // reached `due`, marking the range would mark that time too.
+        let before_due = Stamp(due.0.saturating_sub(1_000));
+        let last = if now < pending.after_next { pending.next } else { now };
+        let ends_before_due = is_steady && (pending.next..last).contains(&before_due);
+        self.insert_missed(stored, if ends_before_due { before_due } else { last }, false);
+    }
+}
+
+/// What decides which times after the latest run were missed.
+struct Stored<'a> {
+    calendar: Arc<Calendar>,
+    pauses: &'a Pauses,
+    /// An earlier time may have run before a restore.
+    known_since: Stamp,
+    start_delay_ms: u64,
 }
 
 impl Repairs {
@@ -195,9 +227,9 @@ impl Record {
         }
         let open = self.open.last().filter(|_| is_due);
         let unfinished = open.and_then(|it| Some((own_times(&it.run)?, it.failure.clone())));
-        let stored = self.calendar().map(|it| it.times).filter(|_| self.tracking.is_some());
+        let pauses = self.pauses.clone();
+        let stored = self.stored(&pauses).filter(|_| self.tracking.is_some());
         let is_kept = call.calendar.is_none_or(|own| self.keeps_schedule(own, call.options.check));
-        let (known_since, delay_ms) = (self.known_since(), self.start_delay_ms());
 
         let repairs = self.repairs_mut();
         if let Some((times, failure)) = unfinished {
@@ -207,14 +239,9 @@ impl Record {
         if let Some((stored, own)) = stored.zip(call.calendar.map(|it| it.times)) {
             if !is_kept {
                 let due = if is_due { own.at } else { own.next };
-                backlog.end_schedule(
-                    &stored,
-                    delay_ms,
-                    known_since,
-                    (due, call.begin.schedule.now),
-                );
+                backlog.end_schedule(&stored, due, call.begin.schedule.now, rules);
             } else if is_due {
-                backlog.note_missed(&stored, &own, known_since);
+                backlog.note_missed(&stored, &own);
             }
         }
         if !is_kept {
@@ -229,10 +256,11 @@ impl Record {
 
     /// Notes the missed times up to and including that of a catch-up run, and returns its range.
     pub(crate) fn range_to_catch_up(&mut self, own: &ScheduledTimes) -> Option<TimeRange> {
-        let (stored, known_since) = (self.calendar()?.times, self.known_since());
+        let pauses = self.pauses.clone();
+        let stored = self.stored(&pauses)?;
         let backlog = &mut self.repairs_mut().backlog;
         let including = ScheduledTimes { previous: own.at, at: own.next, ..*own };
-        backlog.note_missed(&stored, &including, known_since);
+        backlog.note_missed(&stored, &including);
         backlog.find(own.at).copied()
     }
 
@@ -259,6 +287,15 @@ impl Record {
         if repairs.backlog.is_self_repairing {
             repairs.acknowledge(times.at);
         }
+    }
+
+    fn stored<'a>(&self, pauses: &'a Pauses) -> Option<Stored<'a>> {
+        Some(Stored {
+            calendar: Arc::clone(self.calendar()?),
+            pauses,
+            known_since: self.known_since(),
+            start_delay_ms: self.start_delay_ms(),
+        })
     }
 
     fn known_since(&self) -> Stamp {

@@ -47,7 +47,7 @@ pub struct ScheduledTimes {
 /// The schedule of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Calendar {
-    /// The schedule in crontab syntax.
+    /// The schedule, in the syntax of its dialect.
     pub expression: Box<str>,
     /// The time zone of the expression.
     pub zone: Box<str>,
@@ -141,7 +141,8 @@ impl RunKind {
             Self::CatchUp(..) | Self::SetSchedule { .. } => None,
             _ => Some(matches!(self, Self::SelfRepairing { .. })),
         };
-        Some((calendar, CallOptions { check, start_delay_ms, is_self_repairing }))
+        let is_repair = matches!(self, Self::CatchUp(..));
+        Some((calendar, CallOptions { check, start_delay_ms, is_self_repairing, is_repair }))
     }
 
     /// Returns the scheduled time of the call, unless the run is an extra run.
@@ -164,6 +165,11 @@ impl ScheduledTimes {
 
     fn gap_ms(&self) -> u64 {
         self.next.0.saturating_sub(self.at.0)
+    }
+
+    pub(crate) fn longest_gap_ms(&self) -> u64 {
+        let times = [self.previous, self.at, self.next, self.after_next];
+        times.windows(2).map(|pair| pair[1].0.saturating_sub(pair[0].0)).max().unwrap_or(0)
     }
 
     /// Returns the shorter of the gaps around `at`, which limits the caller's clock error. A fast

@@ -1,6 +1,6 @@
 //! The reasons to reject a request. Each store reports them in its own way.
 
-use crate::Stamp;
+use crate::{BadPause, Stamp};
 
 /// Why a request was rejected. The record must then not be stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +36,13 @@ pub enum Error {
     Changed,
     /// The run to resolve could be in progress, because a client holds the key's lock.
     Busy,
+    /// The call would run a paused job.
+    Paused {
+        /// The end of the pause.
+        until: Stamp,
+    },
+    /// The job cannot have the requested pause.
+    BadPause(BadPause),
 }
 
 /// One of the [limits](crate::limits).

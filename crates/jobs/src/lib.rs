@@ -20,7 +20,7 @@
 //! - **Retention uses the store's own clock**, which never runs fast.
 //! - **Only scheduling uses wall clocks.** They determine whether a periodic run is due. See
 //!   `interval.rs` for intervals, `calendar.rs` for calendar schedules, `tracking.rs` for
-//!   catch-up runs and `backlog.rs` for the times that need them.
+//!   catch-up runs, `backlog.rs` for the times that need them, and `pause.rs` for skipped times.
 //!
 //! **Invariant.** This crate reads no clock and performs no I/O. Its serializable types are part
 //! of the log and snapshot formats, so their fields and variants keep their order. A change of
@@ -35,6 +35,7 @@ mod ids;
 mod interval;
 pub mod limits;
 pub mod octets;
+mod pause;
 mod record;
 mod request;
 mod resolve;
@@ -53,6 +54,7 @@ pub use error::{Error, Limit};
 pub use history::{Details, PastRun, RunOutcome};
 pub use ids::{Stamp, Token};
 pub use interval::{Schedule, requested_ms, spacing_ms, tolerance_ms};
+pub use pause::{BadPause, Pause, PauseChange, Pauses};
 pub use record::{DoneRun, Failure, OpenRun, Record, Run, StoredOutput};
 pub use request::{Again, Begin, Begun, Call, End, Holder, Output};
 pub use resolve::{Mark, Operator, ScheduledTime};

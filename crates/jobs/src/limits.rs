@@ -29,3 +29,12 @@ pub const OUTPUT_KEPT_MS: u64 = 86_400_000;
 /// Default retention of a completed record in milliseconds (15 days), before
 /// [`Rules::Lasting`](crate::Rules::Lasting).
 pub const KEPT_MS: u64 = 15 * 86_400_000;
+
+/// Maximum number of pauses that a job's record holds.
+pub const PAUSES_MAX: usize = 32;
+
+/// Maximum length in bytes of the reason for a pause.
+pub const PAUSE_REASON_BYTES_MAX: usize = 200;
+
+/// Maximum time from the present to the end of a pause in milliseconds (400 days).
+pub const PAUSE_AHEAD_MS_MAX: u64 = 400 * 86_400_000;

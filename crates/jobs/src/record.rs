@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(doc)]
 use crate::Details;
-use crate::{Calendar, Output, PastRun, Repairs, Stamp, Token, Tracking, octets};
+use crate::{Calendar, Output, PastRun, Pauses, Repairs, Stamp, Token, Tracking, octets};
 
 /// The number of unfinished runs kept per key: the latest and its predecessor.
 pub(crate) const OPEN_RUNS_MAX: usize = 2;
@@ -31,6 +31,9 @@ pub struct Record {
     /// Snapshots store this in a separate record.
     #[serde(skip)]
     pub repairs: Option<Repairs>,
+    /// Snapshots store these in a separate record.
+    #[serde(skip)]
+    pub pauses: Pauses,
 }
 
 /// The fields common to completed and unfinished runs.

@@ -43,6 +43,12 @@ pub struct ScheduledTime<'a> {
     pub times: ScheduledTimes,
 }
 
+impl From<ScheduledTime<'_>> for Calendar {
+    fn from(ScheduledTime { expression, zone, times }: ScheduledTime<'_>) -> Self {
+        Self { expression: expression.into(), zone: zone.into(), times }
+    }
+}
+
 /// What a store knows about an operator's request.
 #[derive(Clone, Copy, Debug)]
 pub struct Operator {
@@ -105,7 +111,7 @@ impl Record {
         seen: Token,
         request: &Request<'_>,
     ) -> Result<(), Error> {
-        let ScheduledTime { expression, zone, times } = time;
+        let times = time.times;
         let last_attempt = self.attempts_for(times.at).last().map(|run| run.token);
         if last_attempt > Some(seen) {
             return Err(Error::Changed);
@@ -118,9 +124,10 @@ impl Record {
 
         // A time that is still due gets a regular run, even if a restore has obscured it.
         let stored = self.calendar().ok_or(Error::OtherSchedule)?;
-        let is_due = times.at >= stored.times.next && request.now() < times.end();
-        let calendar = Calendar { expression: expression.into(), zone: zone.into(), times };
-        let kind = RunKind::CatchUp(Arc::new(calendar), ScheduleCheck::Same);
+        let is_due = times.at >= stored.times.next
+            && request.now() < times.end()
+            && !self.pauses.covers(times.at);
+        let kind = RunKind::CatchUp(Arc::new(time.into()), ScheduleCheck::Same);
         let call = Call::new(request.begin(0), Some(&kind), request.store.rules)?;
         self.mark_by_attempt(&Call { kind: call.kind.filter(|_| !is_due), ..call }, request)
     }
@@ -133,8 +140,8 @@ impl Record {
         }
 
         let begin = request.begin(every_ms);
-        let call = Call { begin, kind: None, calendar: None, options: CallOptions::default() };
-        self.mark_by_attempt(&call, request)
+        let options = CallOptions { is_repair: true, ..CallOptions::default() };
+        self.mark_by_attempt(&Call { begin, kind: None, calendar: None, options }, request)
     }
 
     fn mark_by_attempt(&mut self, call: &Call<'_>, request: &Request<'_>) -> Result<(), Error> {
@@ -171,7 +178,8 @@ impl Record {
 
         let next = self.calendar().map(|stored| stored.times.next);
         let is_pending = |time: &ScheduledTime<'_>| {
-            time.times.at <= until && next.is_some_and(|next| next <= time.times.at)
+            let at = time.times.at;
+            at <= until && next.is_some_and(|next| next <= at) && !self.pauses.covers(at)
         };
         let until = match last.filter(is_pending) {
             None => until,

@@ -21,7 +21,8 @@ pub enum Rules {
     /// backlog, and a failed run has a duration. A one-time call cannot replay a recurring job.
     Lasting,
     /// An early run of an interval counts for its due time. An interval cannot replace a schedule.
-    /// Any time can be marked in one step, and a marked failure cannot be caught up.
+    /// Any time can be marked in one step, and a marked failure cannot be caught up. A recurring
+    /// job can be paused. A new schedule replaces only a missed time that is near to its own.
     Steady,
 }
 

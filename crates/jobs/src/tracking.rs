@@ -150,6 +150,8 @@ pub(crate) struct CallOptions {
     pub(crate) start_delay_ms: Option<u64>,
     /// The declaration to store, or `None` to keep it.
     pub(crate) is_self_repairing: Option<bool>,
+    /// Whether the call is a repair, which a pause does not prevent.
+    pub(crate) is_repair: bool,
 }
 
 impl Record {
@@ -202,8 +204,9 @@ impl Record {
         if attempts.iter().any(|run| run.outcome.is_completed(store.rules)) {
             return Err(Error::TimeCompleted);
         }
+        // A skipped time never gets a regular run, which would be taken for an ignored pause.
         let is_regular = self.newest().is_some_and(|run| run.asked == at)
-            || begin.schedule.now < calendar.times.end();
+            || (begin.schedule.now < calendar.times.end() && !self.pauses.covers(at));
         let has_backlog = store.rules >= Rules::Lasting && self.tracking.is_some();
         let range = (has_backlog && !is_regular).then(|| self.range_to_catch_up(&calendar.times));
         let range = range.flatten();

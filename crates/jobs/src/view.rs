@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use crate::{
-    Calendar, PastRun, Record, Repairs, Rules, Run, RunOutcome, Stamp, StoredOutput, Token,
-    tolerance_ms,
+    Calendar, PastRun, Pauses, Record, Repairs, Rules, RunOutcome, Stamp, StoredOutput, Token,
+    spacing_ms, tolerance_ms,
 };
 
 /// The status of the latest run of a run-once key.
@@ -59,6 +59,8 @@ pub struct View {
     pub calendar: Option<Calendar>,
     /// How long after a scheduled time its call may start, in milliseconds.
     pub start_delay_ms: u64,
+    /// The recent, present and planned pauses.
+    pub pauses: Pauses,
 }
 
 /// The earlier runs of a key.
@@ -86,38 +88,31 @@ pub struct Query {
 }
 
 impl View {
-    /// Returns whether the next run is overdue at time `now`, which means that it is late by more
-    /// than 10% of the interval. With a schedule, the tolerance is at most one hour plus the
-    /// start delay.
+    /// Returns whether the next run is overdue at time `now`, as far as that can be decided without
+    /// the schedule's times. A run may be late by 10% of the interval. With a schedule, the
+    /// tolerance is at most one hour plus the start delay.
     #[must_use]
     pub fn is_overdue(&self, now: Stamp) -> bool {
-        let calendar = self.calendar.as_ref().map(|calendar| (calendar, self.start_delay_ms));
-        is_overdue(calendar, self.every_ms, self.asked, now)
-    }
-}
+        if let Some(calendar) = &self.calendar {
+            return now > self.pauses.overdue_after(&calendar.times, self.start_delay_ms);
+        }
 
-fn is_overdue(
-    calendar: Option<(&Calendar, u64)>,
-    every_ms: u64,
-    requested_at: Stamp,
-    now: Stamp,
-) -> bool {
-    if let Some((calendar, start_delay_ms)) = calendar {
-        return now > calendar.times.overdue_after(start_delay_ms);
+        let period_ms = self.every_ms.saturating_add(tolerance_ms(self.every_ms));
+        let [earliest, deadline] =
+            [spacing_ms(self.every_ms), period_ms].map(|ms| Stamp(self.asked.0.saturating_add(ms)));
+        // Only the next run repairs an interval, and it cannot start during a pause.
+        self.every_ms > 0
+            && now > self.pauses.postpone(earliest, deadline, period_ms)
+            && !self.pauses.covers(now)
     }
-    let latest = requested_at.0.saturating_add(every_ms).saturating_add(tolerance_ms(every_ms));
-    every_ms > 0 && now.0 > latest
+
+    /// Returns whether the scheduled time after the latest run is late, even if it is skipped.
+    pub(crate) fn is_late(&self, now: Stamp) -> bool {
+        self.calendar.as_ref().is_some_and(|it| now > it.times.overdue_after(self.start_delay_ms))
+    }
 }
 
 impl Record {
-    /// Like [`View::is_overdue`].
-    #[must_use]
-    pub fn is_overdue(&self, now: Stamp) -> bool {
-        let calendar = self.calendar().map(|it| (&**it, self.start_delay_ms()));
-        let is_late = |run: &Run| is_overdue(calendar, run.every_ms, run.asked, now);
-        self.current().is_some_and(is_late)
-    }
-
     /// Returns the record's history. `is_held` tells whether a fencing token still holds the lock.
     #[must_use]
     pub fn into_history(mut self, rules: Rules, is_held: impl Fn(Token) -> bool) -> History {
@@ -178,6 +173,7 @@ impl Record {
             keep_ms: run.keep_ms,
             calendar: self.calendar().map(|calendar| Calendar::clone(calendar)),
             start_delay_ms: self.start_delay_ms(),
+            pauses: self.pauses.clone(),
         })
     }
 }

@@ -3,13 +3,14 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use lockkeeper_jobs::timeline::{Job, Problem, RunId, TimeState, Timeline, Times};
 use lockkeeper_jobs::{
-    Again, Begin, Begun, Calendar, Call, End, Error, Holder, Mark, Operator, Output, Query, Record,
-    RestoreGap, Rules, RunKind, Schedule, ScheduleCheck, ScheduledTime, ScheduledTimes, Stamp,
-    Store, Token,
+    Again, BadPause, Begin, Begun, Calendar, Call, End, Error, Holder, Mark, Operator, Output,
+    PauseChange, Query, Record, RestoreGap, Rules, RunKind, Schedule, ScheduleCheck, ScheduledTime,
+    ScheduledTimes, Stamp, Store, Token,
 };
 
 const MINUTE: u64 = 60_000;
@@ -157,6 +158,34 @@ impl Key {
         Ok(())
     }
 
+    /// Pauses the job in a period, or resumes it. With `has_times`, the client knows the schedule.
+    fn pause(&mut self, period: Option<(u64, u64)>, has_times: bool) -> Result<(), Error> {
+        let (start, end) = period.unwrap_or((self.now, self.now));
+        let calendars =
+            [start, end].map(|it| self.schedule.calendar(self.schedule.time_of(it - 1)));
+        let [previous, last] = calendars.each_ref().map(|calendar| {
+            let Calendar { expression, zone, times } = &**calendar;
+            has_times.then_some(ScheduledTime { expression, zone, times: *times })
+        });
+
+        let change = period.map_or(PauseChange::Resume(last), |(from, until)| PauseChange::Add {
+            from: Some(Stamp(from)),
+            until: Stamp(until),
+            reason: "",
+            previous,
+            last,
+        });
+        self.record.change_pauses(change, Stamp(self.now), RULES)
+    }
+
+    fn set_schedule(&mut self, offset: u64) {
+        self.schedule.offset = offset;
+        let calendar = self.schedule.calendar(self.schedule.time_of(self.now));
+        let check = ScheduleCheck::Replace;
+        let kind = RunKind::SetSchedule { calendar, check, start_delay_ms: 0 };
+        assert_eq!(self.begin(Some(&kind), 0), Ok(false));
+    }
+
     fn read<T>(&self, restore: Option<RestoreGap>, read: impl FnOnce(&Timeline<'_>) -> T) -> T {
         let held = self.is_held.then_some(Token(self.token));
         let is_running = held.is_some() && self.record.pending_token() == held;
@@ -204,6 +233,7 @@ struct Model {
     /// The time of the latest completed run of a self-repairing job.
     superseded_until: u64,
     restored_at: u64,
+    pauses: Vec<Range<u64>>,
     attempt_count: usize,
 }
 
@@ -229,11 +259,29 @@ impl Model {
         let at = self.present_time();
         let slot = self.slots.get(&at);
         let is_due = slot.is_some_and(|slot| !slot.attempt.is_some_and(TimeState::is_resolved));
+        if (is_due || at > self.latest) && (self.is_paused(at) || self.is_paused(self.key.now)) {
+            let refused = self.key.begin_regular(self.is_self_repairing);
+            return assert!(matches!(refused, Err(Error::Paused { .. })), "{refused:?}");
+        }
 
         assert_eq!(self.key.begin_regular(self.is_self_repairing), Ok(is_due));
         if is_due {
             self.note_start(at);
         }
+    }
+
+    fn is_paused(&self, at: u64) -> bool {
+        self.pauses.iter().any(|pause| pause.contains(&at))
+    }
+
+    fn pause(&mut self, from: u64, length: u64) {
+        self.key.pause(Some((from, from + length)), true).unwrap();
+        self.pauses.push(from..from + length);
+    }
+
+    fn resume(&mut self) {
+        self.key.pause(None, true).unwrap();
+        self.pauses.iter_mut().for_each(|pause| pause.end = pause.end.min(self.key.now));
     }
 
     /// Starts a catch-up run, or marks its time.
@@ -249,7 +297,8 @@ impl Model {
             true => self.key.resolve(at, false).is_ok(),
             false => self.key.begin(Some(&kind), 0) == Ok(true),
         };
-        if self.is_repaired(at) {
+        let is_wanted = self.state_of(at) == TimeState::Skipped && !slot.is_acknowledged;
+        if self.is_repaired(at) && !is_wanted {
             assert!(!is_started, "{at} runs again");
         } else if is_started && is_mark {
             self.note_marked(at);
@@ -261,7 +310,7 @@ impl Model {
     }
 
     fn note_start(&mut self, at: u64) {
-        if at == self.present_time() {
+        if at == self.present_time() && !self.is_paused(at) {
             self.latest = at;
         }
         self.slots.insert(at, Slot { attempt: Some(TimeState::Running), is_acknowledged: false });
@@ -286,7 +335,9 @@ impl Model {
             return;
         }
         let slot = self.slots[&until];
-        let is_pending = until > self.latest && !slot.attempt.is_some_and(TimeState::is_resolved);
+        let is_pending = until > self.latest
+            && !slot.attempt.is_some_and(TimeState::is_resolved)
+            && !self.is_paused(until);
         let is_late = self.key.now > until + TOLERANCE;
         assert_eq!(self.key.resolve(until, true), Ok(()));
 
@@ -339,13 +390,8 @@ impl Model {
         let unrepaired = self.unrepaired_times();
         self.foreign.extend(unrepaired);
         self.slots.clear();
-        self.key.schedule.offset = HOUR / 2 - self.key.schedule.offset;
+        self.key.set_schedule(HOUR / 2 - self.key.schedule.offset);
         self.latest = self.present_time();
-
-        let calendar = self.key.schedule.calendar(self.latest);
-        let check = ScheduleCheck::Replace;
-        let kind = RunKind::SetSchedule { calendar, check, start_delay_ms: 0 };
-        assert_eq!(self.key.begin(Some(&kind), 0), Ok(false));
     }
 
     /// Returns to a backup, checks the job's doubt, and trusts the restored record.
@@ -364,7 +410,7 @@ impl Model {
 
     fn step(&mut self, rng: &mut Rng, backup: &mut Self) {
         let time = rng.pick(&Vec::from_iter(self.slots.keys().copied().chain([START])));
-        match rng.below(24) {
+        match rng.below(26) {
             0..6 => {
                 let at = self.present_time() + rng.pick(&[0, 1, 1, 1, 2, 5]) * HOUR;
                 self.advance_to(self.key.now.max(at + rng.pick(&[2, 2, 20]) * MINUTE));
@@ -372,6 +418,11 @@ impl Model {
             6 => self.acknowledge(time),
             7 => *backup = self.clone(),
             8 if rng.below(3) == 0 => self.restore(backup.clone()),
+            24 if rng.below(3) == 0 => self.resume(),
+            25 => {
+                let from = self.key.now + rng.pick(&[0, 0, 50, 130]) * MINUTE;
+                self.pause(from, rng.pick(&[15, 40, 58, 200]) * MINUTE);
+            }
             _ if self.running.is_some() => self.end(rng.pick(&OUTCOMES)),
             9 => self.change_schedule(),
             10..14 if self.slots.contains_key(&time) => self.repair(time, false),
@@ -385,6 +436,7 @@ impl Model {
         let Slot { attempt, is_acknowledged } = self.slots[&at];
         match attempt {
             Some(state) if state.is_resolved() || at <= self.superseded_until => state,
+            None if self.is_paused(at) => TimeState::Skipped,
             None if at <= self.superseded_until => TimeState::Superseded,
             _ if is_acknowledged => TimeState::Marked,
             Some(state) => state,
@@ -551,5 +603,143 @@ fn problems_of_a_long_outage_need_only_a_few_times() {
 
     key.begin_regular(false).unwrap();
     assert_eq!(key.problems(), [Problem::Unrepaired(Stamp(last - HOUR))]);
-    assert!(key.schedule.listed.take() <= 5);
+    assert!(key.schedule.listed.take() <= 6);
+}
+
+fn completed_job(every_ms: u64) -> Key {
+    let mut key = Key::new();
+    let started = if every_ms == 0 { key.begin_regular(false) } else { key.begin(None, every_ms) };
+    assert_eq!(started, Ok(true));
+    key.end(TimeState::Completed);
+    key
+}
+
+#[test]
+fn schedule_change_during_or_after_pauses_reports_no_missed_time() {
+    // No scheduled time lies between the two pauses, or in the 20 minutes after them.
+    let pauses = [(50, 70), (110, 190)].map(|(from, until)| (from * MINUTE, until * MINUTE));
+    for (changed, has_times) in
+        [65, 100, 185, 210].into_iter().flat_map(|it| [(it, true), (it, false)])
+    {
+        let mut key = completed_job(0);
+        for (from, until) in pauses {
+            key.pause(Some((START + from, START + until)), has_times).unwrap();
+        }
+
+        key.now = START + changed * MINUTE;
+        key.set_schedule(key.now % HOUR - MINUTE);
+        assert_eq!(key.problems(), [], "changed after {changed} minutes");
+    }
+}
+
+#[test]
+fn interval_is_not_overdue_until_one_interval_after_its_pause() {
+    let mut key = completed_job(HOUR);
+    let until = START + 5 * HOUR;
+    key.pause(Some((START + MINUTE, until)), false).unwrap();
+
+    key.now = START + 30 * MINUTE;
+    assert_eq!(key.begin(None, HOUR), Ok(false));
+    key.now = until - 1;
+    assert_eq!(key.begin(None, HOUR), Err(Error::Paused { until: Stamp(until) }));
+    assert_eq!(key.read(None, |timeline| timeline.next_run()), Stamp(until));
+
+    for (now, is_overdue) in [(until - 1, false), (until + HOUR, false), (until + 2 * HOUR, true)] {
+        key.now = now;
+        assert_eq!(key.problems().is_empty(), !is_overdue);
+    }
+    assert_eq!(key.begin(None, HOUR), Ok(true));
+}
+
+#[test]
+fn interval_that_was_overdue_is_overdue_again_after_a_pause() {
+    let mut key = completed_job(HOUR);
+    key.now = START + 2 * HOUR;
+    key.pause(Some((key.now, key.now + MINUTE)), false).unwrap();
+    assert_eq!(key.problems(), []);
+
+    key.now += MINUTE;
+    assert_eq!(key.problems(), [Problem::Overdue(None)]);
+}
+
+#[test]
+fn new_schedule_replaces_only_a_missed_time_that_is_near() {
+    // The job has missed one time, or two. The new schedule's first time has just passed.
+    for (due, last_missed) in [(70, None), (110, Some(HOUR)), (130, Some(130 * MINUTE - 1_000))] {
+        let mut key = completed_job(0);
+        key.now = START + due * MINUTE;
+        key.schedule.offset = key.now % HOUR;
+        let calendar = key.schedule.calendar(key.now);
+        let kind = RunKind::Scheduled(calendar, ScheduleCheck::Replace);
+
+        key.now += MINUTE;
+        assert_eq!(key.begin(Some(&kind), 0), Ok(true));
+        let problem = last_missed.map(|ms| Problem::Unrepaired(Stamp(START + ms)));
+        assert_eq!(key.problems(), Vec::from_iter(problem));
+    }
+}
+
+#[test]
+fn pause_stops_the_takeovers_of_a_failing_job_but_not_its_retry() {
+    let mut key = Key::new();
+    key.begin(None, HOUR).unwrap();
+    key.end(TimeState::Failed);
+    key.pause(Some((START, START + HOUR)), false).unwrap();
+
+    assert!(matches!(key.begin(None, HOUR), Err(Error::Paused { .. })));
+    assert_eq!(key.begin(None, 0), Ok(true));
+}
+
+#[test]
+fn run_of_a_client_without_pauses_is_a_problem_and_its_gaps_are_not() {
+    for every_ms in [0, HOUR] {
+        let mut key = completed_job(every_ms);
+        key.pause(Some((START + MINUTE, START + 9 * HOUR)), every_ms == 0).unwrap();
+
+        let pauses = std::mem::take(&mut key.record.pauses);
+        key.now = START + 4 * HOUR;
+        let started = if every_ms == 0 { key.begin_regular(false) } else { key.begin(None, HOUR) };
+        assert_eq!(started, Ok(true));
+        key.end(TimeState::Completed);
+        key.record.join_pauses(pauses);
+        assert!(matches!(key.problems()[..], [Problem::PauseIgnored(_)]), "{:?}", key.problems());
+
+        key.now += MINUTE;
+        key.pause(None, every_ms == 0).unwrap();
+        assert_eq!(key.problems(), []);
+    }
+}
+
+#[test]
+fn job_that_pauses_every_day_never_reaches_the_limit() {
+    let mut key = completed_job(0);
+    for hour in 1..24 * 40 {
+        key.now = START + hour * HOUR;
+        if hour % 24 == 1 {
+            key.pause(Some((key.now + MINUTE, key.now + 3 * HOUR)), true).unwrap();
+        }
+        if key.begin_regular(false) == Ok(true) {
+            key.end(TimeState::Completed);
+        }
+        assert_eq!(key.problems(), []);
+    }
+    assert!(key.record.pauses.periods.len() <= 2);
+}
+
+#[test]
+fn invalid_pause_is_refused() {
+    let mut key = completed_job(0);
+    let mut refusal = |from, until| match key.pause(Some((from, until)), false) {
+        Err(Error::BadPause(why)) => Some(why),
+        other => other.map(|()| None).unwrap(),
+    };
+
+    assert_eq!(refusal(START - 2 * MINUTE, START + HOUR), Some(BadPause::PastStart));
+    assert_eq!(refusal(START - MINUTE, START), Some(BadPause::EarlyEnd));
+    assert_eq!(refusal(START + HOUR, START + HOUR), Some(BadPause::EarlyEnd));
+    assert_eq!(refusal(START, START + 401 * 24 * HOUR), Some(BadPause::LateEnd));
+    for hour in (0..32).chain(0..32) {
+        assert_eq!(refusal(START + hour * HOUR, START + hour * HOUR + MINUTE), None);
+    }
+    assert_eq!(refusal(START, START + 99 * HOUR), Some(BadPause::TooMany));
 }

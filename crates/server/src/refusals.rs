@@ -144,6 +144,11 @@ pub(crate) fn code_and_text(refusal: &Refusal) -> (Code, String) {
         Refusal::Superseded => {
             (Code::Superseded, "the key already has a run for a later scheduled time")
         }
+        Refusal::Paused { until } => {
+            let text = format!("not run: an operator has paused the job until {}", utc(*until));
+            return (Code::Paused, text);
+        }
+        Refusal::BadPause(why) => return (Code::BadRequest, why.describe()),
         Refusal::TimeCompleted => {
             (Code::NotMissed, "the run for that scheduled time has already completed")
         }

@@ -271,6 +271,7 @@ impl Refused {
             Code::OtherSchedule => "LK-OTHER-SCHEDULE",
             Code::Superseded => "LK-SUPERSEDED",
             Code::LateCall => "LK-LATE-CALL",
+            Code::Paused => "LK-PAUSED",
             Code::NotMissed => "LK-NOT-MISSED",
             Code::Damaged => "LK-DAMAGED",
             Code::Other => "LK-INTERNAL",
@@ -348,6 +349,8 @@ pub enum RefusedCode {
     Damaged,
     /// A scheduled call started late, and nearer to the next scheduled time than to its own.
     LateCall,
+    /// An operator has paused the job, so the call started no run. No repair is needed.
+    Paused,
 }
 
 impl RefusedCode {

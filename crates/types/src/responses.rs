@@ -35,6 +35,7 @@ pub fn refused(mut refused: native::Refused, lock: String) -> Error {
         refused::Code::OtherInput => RefusedCode::OtherInput,
         refused::Code::ClocksDiffer => RefusedCode::ClocksDiffer,
         refused::Code::NotMissed => RefusedCode::NotMissed,
+        refused::Code::Paused => RefusedCode::Paused,
         refused::Code::Damaged => RefusedCode::Damaged,
         refused::Code::OtherSchedule => RefusedCode::OtherSchedule,
         refused::Code::Superseded => RefusedCode::Superseded,

@@ -101,7 +101,7 @@ fn full_run_once_table_at_level_1_rejects_new_keys_and_evicts_nothing() {
 
     let rejected = attempt(&mut state, "a new key", Again::Ask, None);
     assert_eq!(rejected, Reply::Refused(Refusal::limit(Limit::OnceBytes)));
-    assert_eq!(state.once_counts(Stamp(1_000)).keys, keys + 1);
+    assert_eq!(state.once_counts().keys, keys + 1);
     assert_eq!(attempt(&mut state, "paid", Again::Ask, None), Reply::Begun(Begun::Done));
     state.check().unwrap();
 

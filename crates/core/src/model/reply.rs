@@ -146,6 +146,13 @@ pub enum Refusal {
     TimeCompleted,
     /// The key's history cannot show whether the scheduled time to catch up has run.
     TimeObscured,
+    /// The call would run a paused job.
+    Paused {
+        /// The end of the pause.
+        until: Stamp,
+    },
+    /// The job cannot have the requested pause.
+    BadPause(lockkeeper_jobs::BadPause),
 }
 
 impl Refusal {

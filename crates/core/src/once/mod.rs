@@ -21,11 +21,11 @@ pub use capacity::OnceSpace;
 pub use combined::Origin;
 use lockkeeper_jobs::{self as jobs, Call, Decision, Holder, Store};
 pub use lockkeeper_jobs::{
-    Again, Begin, Begun, Calendar, End, Mark, Output, PastRun, Rules, RunKind, RunOutcome,
-    Schedule, ScheduleCheck, ScheduledTimes, Status as OnceStatus, View as OnceView,
+    Again, Begin, Begun, Calendar, End, Mark, Output, PastRun, PauseChange, Rules, RunKind,
+    RunOutcome, Schedule, ScheduleCheck, ScheduledTimes, Status as OnceStatus, View as OnceView,
 };
 pub(crate) use lockkeeper_jobs::{
-    Details as OnceDetails, Record as OnceRecord, Repairs, RestoreGap, Tracking,
+    Details as OnceDetails, Pauses, Record as OnceRecord, Repairs, RestoreGap, Tracking,
 };
 pub use operator::Resolution;
 pub(crate) use table::{OnceHead, OnceLoader, OnceTable};
@@ -157,6 +157,8 @@ impl From<jobs::Error> for Refusal {
             jobs::Error::NotBegun => Self::NotBegun,
             jobs::Error::Changed => Self::NotInterrupted,
             jobs::Error::Busy => Self::Busy,
+            jobs::Error::Paused { until } => Self::Paused { until },
+            jobs::Error::BadPause(why) => Self::BadPause(why),
         }
     }
 }

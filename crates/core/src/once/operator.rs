@@ -1,10 +1,10 @@
-//! The commands with which an operator resolves, forgets and trusts run-once keys.
+//! The commands with which an operator resolves, pauses, forgets and trusts run-once keys.
 
 use lockkeeper_jobs::{OpenRun, Operator, Run};
 use serde::{Deserialize, Serialize};
 
 use super::capacity::{Priority, forgotten_size_bytes};
-use super::{Mark, OnceRecord, Output};
+use super::{Mark, OnceRecord, Output, PauseChange};
 use crate::model::{ApplyContext, Outcome};
 use crate::{
     FeatureLevel, IdRef, LockName, Refusal, Reply, Right, Stamp, StateMachine, Token,
@@ -24,6 +24,9 @@ pub enum Resolution<'a> {
     /// The work of the selected runs was done. They have their own fencing token. Requires
     /// [`FeatureLevel::STEADY_JOBS`].
     Marked(#[serde(borrow)] Mark<'a>, #[serde(borrow)] Output<'a>),
+    /// The job's pauses change, and its runs stay as they are. Requires
+    /// [`FeatureLevel::STEADY_JOBS`].
+    Pauses(#[serde(borrow)] PauseChange<'a>),
 }
 
 impl Resolution<'_> {
@@ -32,9 +35,10 @@ impl Resolution<'_> {
     #[must_use]
     pub const fn right(&self) -> Right {
         match self {
-            Self::Forgotten | Self::Acknowledged(_) | Self::Marked(Mark::RealResult(_), _) => {
-                Right::Operate
-            }
+            Self::Forgotten
+            | Self::Acknowledged(_)
+            | Self::Pauses(_)
+            | Self::Marked(Mark::RealResult(_), _) => Right::Operate,
             Self::Completed(_) | Self::Marked(..) => Right::Write,
         }
     }
@@ -61,7 +65,17 @@ impl StateMachine {
                 self.mark_once(name, Mark::Latest(token), output, ids, context)
             }
             Resolution::Marked(mark, output) => self.mark_once(name, mark, output, ids, context),
+            Resolution::Pauses(change) => self.change_pauses(name, change, context.at),
         }
+    }
+
+    fn change_pauses(&mut self, name: &str, change: PauseChange<'_>, now: Stamp) -> Outcome {
+        let mut record = self.once.get(name).unwrap_or_default();
+        record.change_pauses(change, now, self.job_rules())?;
+
+        // A full store must not prevent a freeze, and the size of the pauses is bounded.
+        self.once.put(&name.into(), &record);
+        Ok(Reply::Done)
     }
 
     fn mark_once(

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{OnceDetails, OnceRecord, Repairs, Tracking};
+use super::{OnceDetails, OnceRecord, Pauses, Repairs, Tracking};
 use crate::collections::Deadline;
 use crate::model::encoding::encode_to;
 
@@ -22,11 +22,13 @@ impl Deadline for Summary {
 }
 
 /// The parts of a record that only recurring keys and retried keys have.
-type Extras = (Option<OnceDetails>, Option<Tracking>, Option<Repairs>);
+type Extras = (Option<OnceDetails>, Option<Tracking>, Option<Repairs>, Option<Pauses>);
 
 pub(super) fn encode(summary: &Summary, record: &OnceRecord, out: &mut Vec<u8>) {
-    let extras = (record.details(), record.tracking.as_ref(), record.repairs.as_ref());
-    encode_to(&(summary, (!matches!(extras, (None, None, None))).then_some(extras), record), out);
+    let pauses = Some(&record.pauses).filter(|pauses| !pauses.is_empty());
+    let extras = (record.details(), record.tracking.as_ref(), record.repairs.as_ref(), pauses);
+    let has_extras = !matches!(extras, (None, None, None, None));
+    encode_to(&(summary, has_extras.then_some(extras), record), out);
 }
 
 /// An encoded record.
@@ -56,9 +58,10 @@ impl<'a> Stored<'a> {
         }
         let (_, extras, mut record): (Summary, Option<Extras>, OnceRecord) =
             postcard::from_bytes(self.0).expect("the table encoded the record");
-        let (details, tracking, repairs) = extras.unwrap_or_default();
+        let (details, tracking, repairs, pauses) = extras.unwrap_or_default();
         record.tracking = tracking;
         record.repairs = repairs;
+        record.pauses = pauses.unwrap_or_default();
         if let Some(details) = details {
             record.set_details(details);
         }

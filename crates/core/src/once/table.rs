@@ -343,6 +343,8 @@ impl OnceTable {
             let is_valid = record.current().is_some()
                 && (self.has_headroom || record.tracking.is_none())
                 && (level >= FeatureLevel::LASTING_RECORDS || record.repairs.is_none())
+                && (level >= FeatureLevel::STEADY_JOBS || record.pauses.is_empty())
+                && record.pauses.is_valid()
                 && record.is_in_order()
                 && self.monitored.get(name).copied() == is_open
                 && self.running.get(name).copied() == token

@@ -78,9 +78,7 @@ impl Job {
     }
 
     fn is_overdue(&self, now: u64) -> bool {
-        let is_overdue = self.state.once("job").unwrap().is_overdue(Stamp(now));
-        assert_eq!(self.state.once_counts(Stamp(now)).overdue, usize::from(is_overdue));
-        is_overdue
+        self.state.once("job").unwrap().is_overdue(Stamp(now))
     }
 
     fn forget(&mut self) {

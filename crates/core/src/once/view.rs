@@ -16,8 +16,6 @@ pub struct OnceCounts {
     pub bytes: u64,
     /// The number of keys whose latest run is interrupted.
     pub interrupted: usize,
-    /// The number of periodic jobs whose next run is overdue.
-    pub overdue: usize,
 }
 
 impl StateMachine {
@@ -104,18 +102,13 @@ impl StateMachine {
         shown.filter_map(view).take(count_max).collect()
     }
 
-    /// Returns statistics about run-once jobs at time `now`. The cost is linear in the number of
-    /// jobs that are periodic or have an unfinished run.
+    /// Returns statistics about run-once jobs. The cost is linear in the number of jobs that are
+    /// periodic or have an unfinished run.
     #[must_use]
-    pub fn once_counts(&self, now: Stamp) -> OnceCounts {
-        let mut counts =
-            OnceCounts { keys: self.once.len(), bytes: self.once.bytes(), ..OnceCounts::default() };
-        for (name, &is_open) in self.once.monitored.iter() {
-            let Some(record) = self.once.get(name) else { continue };
-            counts.interrupted += usize::from(is_open && !self.once.is_running(name));
-            counts.overdue += usize::from(record.is_overdue(now));
-        }
-        counts
+    pub fn once_counts(&self) -> OnceCounts {
+        let unfinished = self.once.monitored.iter().filter(|(_, is_open)| **is_open);
+        let interrupted = unfinished.filter(|(name, _)| !self.once.is_running(name)).count();
+        OnceCounts { keys: self.once.len(), bytes: self.once.bytes(), interrupted }
     }
 
     /// Returns the period between the backup and the restore, during which jobs may have run

@@ -447,7 +447,7 @@ impl Runner {
                     let late = if is_overdue { " overdue" } else { "" };
                     writeln!(output, "{} {:?}{late}", view.name, view.status).unwrap();
                 }
-                let counts = self.machine.once_counts(Stamp(self.now_ms));
+                let counts = self.machine.once_counts();
                 writeln!(output, "{counts:?}").unwrap();
             }
             _ => return None,

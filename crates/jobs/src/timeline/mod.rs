@@ -10,6 +10,7 @@
 //! Only [`Timeline::recent`] and [`Timeline::unrepaired`] list times, up to the caller's limit.
 
 mod durations;
+mod paused;
 mod problems;
 mod repair;
 mod restore;
@@ -68,7 +69,8 @@ pub struct Job<'a> {
 /// What became of a job's runs and scheduled times.
 pub struct Timeline<'a> {
     job: Job<'a>,
-    /// The latest scheduled times up to now, oldest first. They suffice to find the problems.
+    /// The latest scheduled times up to now that are not skipped, oldest first. They suffice to
+    /// find the problems.
     latest: Vec<Stamp>,
     /// The scheduled time that has passed, but whose run is not late yet.
     due: Option<Stamp>,
@@ -97,13 +99,14 @@ impl<'a> Timeline<'a> {
 
     fn latest_times(&self) -> Vec<Stamp> {
         let Some(ScheduledTimes { next, .. }) = self.stored_times() else { return Vec::new() };
-        let Some(times) = self.job.times else {
-            return Vec::from_iter((next <= self.job.now).then_some(next));
-        };
+        if self.job.times.is_none() {
+            let is_listed = next <= self.job.now && !self.job.view.pauses.covers(next);
+            return Vec::from_iter(is_listed.then_some(next));
+        }
 
         let from = next.min(self.unsettled_since());
         let recorded = self.recorded_times().filter(|at| *at >= from).count();
-        times.last(from, self.job.now, recorded + DECISIVE_TIMES)
+        self.last_times(from, self.job.now, recorded + DECISIVE_TIMES)
     }
 
     fn due_time(&self) -> Option<Stamp> {
@@ -111,13 +114,18 @@ impl<'a> Timeline<'a> {
         let next = self.stored_times()?.next;
         let (&last, earlier) = self.latest.split_last()?;
 
-        let is_in_time = |previous: &Stamp| {
+        // The tolerance depends on the previous time, even if that was skipped.
+        let previous = || match self.job.times.filter(|_| !view.pauses.is_empty()) {
+            Some(times) => times.last(next, Stamp(last.0 - 1), 1).pop(),
+            None => earlier.last().copied(),
+        };
+        let is_in_time = |previous: Stamp| {
             let tolerance_ms = late_ms_max(last.0 - previous.0).saturating_add(view.start_delay_ms);
             now.0 <= last.0.saturating_add(tolerance_ms)
         };
-        let is_due = match view.is_overdue(now) {
+        let is_due = match view.is_late(now) {
             false => last >= next,
-            true => last > next && earlier.last().is_some_and(is_in_time),
+            true => last > next && previous().is_some_and(is_in_time),
         };
         is_due.then_some(last)
     }

@@ -20,6 +20,8 @@ pub enum Problem {
     Overdue(Option<RunId>),
     /// The attempt with this fencing token is running far longer than expected.
     Hung(Token),
+    /// A client that does not know of pauses has started this run, the latest, inside one.
+    PauseIgnored(RunId),
     /// Other scheduled times failed or were missed, up to this one.
     Unrepaired(Stamp),
 }
@@ -31,7 +33,7 @@ impl Problem {
         match self {
             Self::Unknown(run) | Self::Interrupted(run) => Some(run),
             Self::Overdue(run) => run,
-            Self::Future(_) | Self::Hung(_) | Self::Unrepaired(_) => None,
+            Self::Future(_) | Self::Hung(_) | Self::PauseIgnored(_) | Self::Unrepaired(_) => None,
         }
     }
 }
@@ -46,6 +48,7 @@ impl Timeline<'_> {
         let unrepaired = if is_covered { None } else { self.last_unrepaired(&problems) };
 
         problems.extend(self.hung_attempt().map(Problem::Hung));
+        problems.extend(self.run_despite_pause().map(Problem::PauseIgnored));
         problems.extend(unrepaired.map(Problem::Unrepaired));
         problems
     }
@@ -53,9 +56,12 @@ impl Timeline<'_> {
     /// Returns whether a run after the latest one is late, has not started, and is not marked.
     #[must_use]
     pub fn is_overdue(&self) -> bool {
-        // Without the schedule's times, a repair of the next one says nothing about later ones.
-        self.job.view.is_overdue(self.job.now)
-            && (self.job.times.is_none() || self.last_absent_time().is_some())
+        let Job { view, times, now, .. } = self.job;
+        match times {
+            Some(_) => view.is_late(now) && self.last_absent_time().is_some(),
+            // Without the schedule's times, a repair of the next one says nothing about later ones.
+            None => view.is_overdue(now),
+        }
     }
 
     /// Returns whether a restore may have lost a later state of the job.

@@ -6,7 +6,7 @@ use crate::{History, Stamp, Status, Token, View};
 /// What a repair of one run has to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Repair {
-    /// Nothing, because the run has completed, was marked or was superseded.
+    /// Nothing, because the run has completed, or can no longer be made.
     Resolved,
     /// Wait for the attempt that is in progress.
     InProgress,
@@ -33,6 +33,8 @@ impl Timeline<'_> {
         let Job { view, history, .. } = self.job;
         match run {
             RunId::At(at) if run != view.latest_run(history) => match self.state_of(at) {
+                // A skipped time needs no run, but an operator may want one.
+                TimeState::Skipped if at >= self.unsettled_since() => Repair::Other(at),
                 state if state.is_resolved() => Repair::Resolved,
                 TimeState::Running => Repair::InProgress,
                 _ => Repair::Other(at),

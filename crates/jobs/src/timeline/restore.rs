@@ -16,7 +16,11 @@ impl RestoreGap {
             Status::Done | Status::Registered => next_ms.is_some_and(|it| it <= self.until.0),
             Status::Interrupted => true,
         };
-        could_run && view.begun <= self.until.max(self.since)
+        // A retry of the backup's run says nothing about the scheduled times after it.
+        let hides_later_time = view.calendar.is_some()
+            && view.status == Status::Done
+            && next_ms.is_some_and(|it| it <= self.until.0);
+        hides_later_time || (could_run && view.begun <= self.until.max(self.since))
     }
 
     /// Returns whether a recurring key's run for the time `asked` could repeat a run from this

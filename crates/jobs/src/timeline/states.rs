@@ -14,6 +14,8 @@ pub enum TimeState {
     Marked,
     /// The time has no run, and a later run of a self-repairing job has made up for it.
     Superseded,
+    /// The time has no run, because it is inside a pause.
+    Skipped,
     /// An attempt is in progress.
     Running,
     /// The last attempt failed with an exit code.
@@ -46,7 +48,7 @@ impl TimeState {
     /// Returns whether no further run is needed.
     #[must_use]
     pub const fn is_resolved(self) -> bool {
-        matches!(self, Self::Completed | Self::Marked | Self::Superseded)
+        matches!(self, Self::Completed | Self::Marked | Self::Superseded | Self::Skipped)
     }
 }
 
@@ -114,7 +116,7 @@ impl Timeline<'_> {
             });
         }
         if view.calendar.is_none() && self.is_overdue() {
-            let at = Stamp(view.asked.0.saturating_add(view.every_ms));
+            let at = view.pauses.end_from(Stamp(view.asked.0.saturating_add(view.every_ms)));
             let state = if self.is_in_doubt() { TimeState::Unknown } else { TimeState::Missed };
             entries.entry(at).or_insert(Entry { at, state, attempt: None });
         }
@@ -131,10 +133,12 @@ impl Timeline<'_> {
 
         // The times before a change of the schedule were never due.
         let known_since = self.known_since();
-        let is_foreign = |at| at < known_since && times.last(at, at, 1).is_empty();
-        let was_changed = self.recorded_times().any(is_foreign);
-        let oldest = self.recorded_times().min().filter(|_| !was_changed).unwrap_or(known_since);
-        times.last(oldest.min(known_since).min(stored.next), self.job.now, count)
+        let was_changed = self.recorded_times().any(|at| times.last(at, at, 1).is_empty());
+        let recorded = self.recorded_times().filter(|_| !was_changed);
+        let unrepaired = self.ranges().filter(|it| it.is_retriable).map(|it| it.first);
+
+        let oldest = recorded.chain(unrepaired).fold(known_since.min(stored.next), Stamp::min);
+        times.last(oldest, self.job.now, count)
     }
 
     /// Returns the time of the latest completed run of a self-repairing job, or else 0.
@@ -180,6 +184,8 @@ impl Timeline<'_> {
 
         if may_have_run || is_restored {
             TimeState::Unknown
+        } else if self.job.view.pauses.covers(at) {
+            TimeState::Skipped
         } else if at <= self.superseded_until() {
             TimeState::Superseded
         } else if range.is_none() && at <= self.acknowledged() {

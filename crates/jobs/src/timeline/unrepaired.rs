@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::{DECISIVE_TIMES, Problem, RunId, TimeState, Timeline};
-use crate::{Backlog, RunOutcome, Stamp, Summary, TimeRange, Token};
+use crate::{Backlog, PastRun, RunOutcome, Stamp, Summary, TimeRange, Token};
 
 /// The times of a job that failed or were missed, apart from those of its current problems.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,17 +37,22 @@ impl Timeline<'_> {
         let mut times: BTreeSet<_> = self.recorded_times().filter(is_listed).collect();
 
         if let Some(schedule) = self.job.times {
-            let mut add = |from: Stamp, until| {
+            let mut add = |from: Stamp, until, has_skipped: bool| {
                 // The list is already full of older times.
                 if times.range(..from).count() < count {
-                    let first = schedule.first(from.max(since), until, count + self.skipped_max());
+                    let (from, count) = (from.max(since), count + self.resolved_max());
+                    let first = match has_skipped {
+                        true => schedule.first(from, until, count),
+                        false => self.first_times(from, until, count),
+                    };
                     times.extend(first.into_iter().filter(is_listed));
                 }
             };
             for range in self.ranges().filter(|range| range.is_retriable) {
-                add(range.first.max(self.superseded_until()), range.last);
+                // A skipped time is in a range if its retry has failed.
+                add(range.first.max(self.superseded_until()), range.last, true);
             }
-            add(self.unsettled_since(), self.job.now);
+            add(self.unsettled_since(), self.job.now, false);
         }
 
         let times = times.into_iter().take(count).map(|at| (at, self.state_of(at)));
@@ -70,14 +75,11 @@ impl Timeline<'_> {
     /// Returns the latest unrepaired time, or the end of a range whose times cannot be listed.
     pub(super) fn last_unrepaired(&self, current: &[Problem]) -> Option<Stamp> {
         let is_unrepaired = |at: &Stamp| self.is_unrepaired(*at, current);
-        let last_in = |range: &TimeRange| match self.job.times.filter(|_| range.is_retriable) {
-            None => None,
-            Some(_) if is_unrepaired(&range.last) => Some(range.last),
-            Some(_) if range.first == range.last => None,
-            Some(times) => {
-                let last = times.last(range.first, range.last, self.skipped_max());
-                last.into_iter().rfind(is_unrepaired)
-            }
+        let last_in = |range: &TimeRange| {
+            let times = self.job.times.filter(|_| range.is_retriable)?;
+            let among =
+                |count| times.last(range.first, range.last, count).into_iter().rfind(is_unrepaired);
+            among(1).or_else(|| among(self.resolved_max()))
         };
 
         let candidates = [
@@ -90,7 +92,7 @@ impl Timeline<'_> {
         candidates.into_iter().flatten().max()
     }
 
-    /// Returns whether a time has completed, was marked, or precedes a run that made up for it.
+    /// Returns whether a time has completed, was marked or skipped, or precedes a run that made up for it.
     pub(super) fn is_repaired(&self, at: Stamp) -> bool {
         at <= self.superseded_until() || self.state_of(at).is_resolved()
     }
@@ -115,11 +117,11 @@ impl Timeline<'_> {
     }
 
     /// Returns a number of consecutive times of a range among which one must be unrepaired.
-    fn skipped_max(&self) -> usize {
+    fn resolved_max(&self) -> usize {
         self.job.history.runs.len() + DECISIVE_TIMES
     }
 
-    fn ranges(&self) -> impl DoubleEndedIterator<Item = &TimeRange> {
+    pub(super) fn ranges(&self) -> impl DoubleEndedIterator<Item = &TimeRange> {
         self.backlog().into_iter().flat_map(|backlog| &backlog.ranges)
     }
 
@@ -131,7 +133,8 @@ impl Timeline<'_> {
     /// The last range of an earlier schedule ends with the change, and so can extend beyond the
     /// scheduled time of the run that made up for it.
     fn is_followed_by_self_repair(&self, range: &TimeRange) -> bool {
-        let mut runs = self.job.history.runs.iter().filter(|run| run.scheduled.is_some());
+        let is_regular = |run: &&PastRun| run.scheduled.is_some() && !run.is_extra;
+        let mut runs = self.job.history.runs.iter().filter(is_regular);
         self.is_self_repairing()
             && runs.any(|run| matches!(run.outcome, RunOutcome::Done(at) if at >= range.first))
     }

@@ -7,6 +7,8 @@ pub(crate) mod access;
 pub(crate) mod http;
 #[cfg(feature = "schedule")]
 pub(crate) mod mark;
+#[cfg(feature = "schedule")]
+mod pause;
 mod survey;
 
 use std::fmt;

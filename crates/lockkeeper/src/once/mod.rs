@@ -195,6 +195,8 @@ impl OnceRequest {
     ///   while the start was being recorded, the key may still be reported as interrupted.
     /// - [`Error::Refused`] with [`RefusedCode::OtherInput`], [`RefusedCode::ClocksDiffer`] or
     ///   [`RefusedCode::LimitReached`].
+    /// - [`Error::Refused`] with [`RefusedCode::Paused`] if an operator has paused the job. The
+    ///   call ran nothing, and needs no retry.
     /// - [`Error::NoResult`] if the job completed, but its result was not stored, has expired or
     ///   cannot be deserialized as `T`.
     pub async fn begin<T: DeserializeOwned>(self) -> Result<Begun<T>, Error> {
@@ -229,6 +231,7 @@ impl OnceRequest {
         // The fencing tokens of attempts that this call may have started but never returned to the
         // caller.
         let mut own = Vec::new();
+        let mut was_deleted = false;
         let settings = self.lock.client().settings();
         let is_combined = begin.every_ms == 0 && !begin.is_extra;
         let first = || begin.message(settings, requested_at, begin.first_again(), begin.check);
@@ -266,6 +269,10 @@ impl OnceRequest {
             match outcome.await {
                 // The caller never received that attempt, so no work ran under it.
                 Err(Error::Lost(reason)) if is_session_timeout(reason) => own.push(token),
+                // The record was deleted between the reply and its read, so the key is new again.
+                Err(Error::Refused(it)) if it.code == RefusedCode::NotFound && !was_deleted => {
+                    was_deleted = true;
+                }
                 outcome => return outcome,
             }
         }
@@ -338,10 +345,7 @@ impl Begin {
         };
         let tokens: Vec<u64> = begun.attempts.iter().filter(|it| !is_own(it)).copied().collect();
         match begun.state() {
-            begun::State::Done => {
-                let record = record(&guard).await?;
-                Ok(Begun::Done(record))
-            }
+            begun::State::Done => record(&guard).await.map(Begun::Done),
             begun::State::Now => {
                 let is_retry = self.repeats && !tokens.is_empty();
                 Attempt::new(guard, tokens, self, is_retry).await.map(Begun::Now)

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use lockkeeper_types::once::timeline::{Stamp, stored_schedule, with_timeline};
 use lockkeeper_types::once::tolerance_ms;
 use lockkeeper_types::responses;
 use lockkeeper_types::schedule::{Call, is_equivalent, require_certain_zone, times_around, utc};
@@ -192,9 +193,8 @@ fn times_to_store(
     }
     let recent_ms = millis(RECENT.saturating_add(schedule.start_delay()));
     // The latest time takes the place of a missed one, unless it is nearer to the last run.
-    let replaces_missed_time = stored.is_some_and(|stored| {
-        stored.next_stamp_ms <= now_ms
-            && times.at_stamp_ms >= stored.at_stamp_ms.midpoint(stored.next_stamp_ms)
+    let replaces_missed_time = record.and_then(pending_time).is_some_and(|(before_ms, at_ms)| {
+        at_ms <= now_ms && times.at_stamp_ms >= before_ms.midpoint(at_ms)
     });
     let is_due = replaces_missed_time || now_ms <= times.at_stamp_ms.saturating_add(recent_ms);
     let mut handled_ms = if is_due { times.previous_stamp_ms } else { times.at_stamp_ms };
@@ -208,6 +208,18 @@ fn times_to_store(
         handled_ms = handled_ms.max(if covers_next { around.next_stamp_ms } else { requested_ms });
     }
     Ok((times_around(schedule, handled_ms)?, ScheduleCheck::Replace))
+}
+
+/// Returns the job's first time that has no run and is not skipped, after the time before it.
+fn pending_time(record: &Once) -> Option<(u64, u64)> {
+    let stored = record.schedule.as_ref()?;
+    let at_ms = with_timeline(record, None, Stamp(record.now_stamp_ms), |it| it.next_run()).0;
+    if at_ms == stored.next_stamp_ms {
+        return Some((stored.at_stamp_ms, at_ms));
+    }
+
+    let times = times_around(&stored_schedule(stored)?, at_ms).ok()?;
+    Some((times.previous_stamp_ms, at_ms))
 }
 
 fn unresolved(name: &str, record: &Once) -> String {

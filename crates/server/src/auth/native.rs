@@ -3,7 +3,7 @@
 
 use lockkeeper_api::text::rfc3339;
 use lockkeeper_core::Resolution::Marked;
-use lockkeeper_core::{Mark, Right, SessionId};
+use lockkeeper_core::{Mark, PauseChange, Right, SessionId};
 use lockkeeper_types::once::conversions;
 use lockkeeper_wire::native::ResolveOnce;
 use lockkeeper_wire::native::request::Body;
@@ -32,10 +32,7 @@ pub(crate) fn operator_action(body: &Body) -> Option<String> {
         Body::RevokeSessionsOf(revoke) if !revoke.dry_run && revoke.after.is_none() => {
             format!("session end --identity {:?}", revoke.id)
         }
-        Body::ResolveOnce(resolve) => match mark_options(resolve) {
-            Some(options) => format!("once mark-completed {:?}{options}", resolve.name),
-            None => format!("once forget {:?}", resolve.name),
-        },
+        Body::ResolveOnce(resolve) => resolution_action(resolve),
         Body::SetOnceLimit(limit) => format!("cluster once-limit {}", limit.bytes_max),
         Body::TrustOnces(_) => "once trust".to_owned(),
         Body::EndSilence(_) => "cluster end-silence".to_owned(),
@@ -45,6 +42,19 @@ pub(crate) fn operator_action(body: &Body) -> Option<String> {
         Body::TakeBackup(_) => "cluster snapshot".to_owned(),
         _ => return None,
     })
+}
+
+fn resolution_action(resolve: &ResolveOnce) -> String {
+    let name = &resolve.name;
+    match (conversions::pause_change(resolve), mark_options(resolve)) {
+        (Some(PauseChange::Add { from, until, .. }), _) => {
+            let from = from.map_or_else(String::new, |from| format!(" --from {}", rfc3339(from.0)));
+            format!("once pause {name:?}{from} --until {}", rfc3339(until.0))
+        }
+        (Some(PauseChange::Resume(_)), _) => format!("once resume {name:?}"),
+        (None, Some(options)) => format!("once mark-completed {name:?}{options}"),
+        (None, None) => format!("once forget {name:?}"),
+    }
 }
 
 /// Returns the options of `once mark-completed`, or `None` if the request marks nothing.

@@ -11,7 +11,6 @@
 use std::fmt;
 use std::sync::Arc;
 
-use lockkeeper_core::Stamp;
 use lockkeeper_node::{Clock, Defect, NodeHandle, Status};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{
@@ -153,8 +152,7 @@ impl NodeCollector {
         writer.gauge("holds", "Holds", counts.holds as u64)?;
         writer.gauge("waiters", "Number of waiters in lock queues", counts.waiters as u64)?;
         writer.counter("revision", "Current revision, the source of fencing tokens", revision.0)?;
-        let now = Stamp(self.clock.wall_ms());
-        let once = state.once_counts(state.stamp().max(now));
+        let once = state.once_counts();
         writer.gauge("once_keys", "Number of run-once records", once.keys as u64)?;
         let (jobs, consul) = (stores::once(&state), stores::consul(&state));
         writer.gauge("once_bytes", "Size of the run-once records in bytes", jobs.bytes)?;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use lockkeeper_jobs::{
-    Again, Begin, Begun, Calendar, End, Failure, History, Mark, Output, PastRun, Repairs, RunKind,
-    RunOutcome, Schedule, ScheduleCheck, ScheduledTime, ScheduledTimes, Stamp, Status, Summary,
-    TimeRange, Token, View,
+    Again, Begin, Begun, Calendar, End, Failure, History, Mark, Output, PastRun, Pause,
+    PauseChange, Repairs, RunKind, RunOutcome, Schedule, ScheduleCheck, ScheduledTime,
+    ScheduledTimes, Stamp, Status, Summary, TimeRange, Token, View,
 };
 use lockkeeper_wire::native::mark::Runs;
 use lockkeeper_wire::native::resolve_once::Resolution;
@@ -42,8 +42,7 @@ pub fn run_kind(begin: &wire::BeginOnce) -> Option<RunKind> {
 
 /// Converts a schedule, without its start delay.
 pub fn calendar(schedule: &wire::Schedule) -> Arc<Calendar> {
-    let ScheduledTime { expression, zone, times } = scheduled_time(schedule);
-    Arc::new(Calendar { expression: expression.into(), zone: zone.into(), times })
+    Arc::new(scheduled_time(schedule).into())
 }
 
 pub(crate) fn scheduled_time(schedule: &wire::Schedule) -> ScheduledTime<'_> {
@@ -76,6 +75,23 @@ pub fn mark(request: &wire::ResolveOnce) -> Option<(Mark<'_>, Output<'_>)> {
         Runs::RealResult => Mark::RealResult(token),
     };
     Some((mark, marked.output.as_ref().map(output).unwrap_or_default()))
+}
+
+/// Returns how a request changes a job's pauses, unless it resolves the key in another way.
+pub fn pause_change(request: &wire::ResolveOnce) -> Option<PauseChange<'_>> {
+    match request.resolution.as_ref()? {
+        Resolution::Paused(pause) => Some(PauseChange::Add {
+            from: (pause.from_stamp_ms > 0).then_some(Stamp(pause.from_stamp_ms)),
+            until: Stamp(pause.until_stamp_ms),
+            reason: &pause.reason,
+            previous: pause.previous.as_ref().map(scheduled_time),
+            last: pause.last.as_ref().map(scheduled_time),
+        }),
+        Resolution::Resumed(resume) => {
+            Some(PauseChange::Resume(resume.last.as_ref().map(scheduled_time)))
+        }
+        _ => None,
+    }
 }
 
 /// Returns how a call's schedule is compared with the stored one.
@@ -207,6 +223,17 @@ pub fn once(view: View, now: Stamp) -> wire::Once {
         origin: None,
         history_start_stamp_ms: 0,
         long_runs_expected: false,
+        pauses: view.pauses.periods.into_iter().map(pause).collect(),
+        pauses_seen_stamp_ms: view.pauses.seen.0,
+    }
+}
+
+fn pause(Pause { from, until, reason, .. }: Pause) -> wire::Pause {
+    wire::Pause {
+        from_stamp_ms: from.0,
+        until_stamp_ms: until.0,
+        reason: reason.into(),
+        ..wire::Pause::default()
     }
 }
 

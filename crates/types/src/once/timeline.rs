@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 pub use lockkeeper_jobs::timeline::*;
 use lockkeeper_jobs::{
-    Backlog, Calendar, History, PastRun, Repairs, RunOutcome, Status, Summary, TimeRange, View,
+    Backlog, Calendar, History, PastRun, Pause, Pauses, Repairs, RunOutcome, Status, Summary,
+    TimeRange, View,
 };
 pub use lockkeeper_jobs::{RestoreGap, Stamp, Token};
 
@@ -90,6 +91,20 @@ pub fn view(job: &Once) -> View {
         keep_ms: 0,
         calendar: times.map(|times| Calendar { expression: "".into(), zone: "".into(), times }),
         start_delay_ms: job.schedule.as_ref().map_or(0, |schedule| millis(schedule.start_delay)),
+        pauses: Pauses {
+            periods: job.pauses.iter().map(pause).collect(),
+            seen: Stamp(job.pauses_seen_stamp_ms),
+        },
+    }
+}
+
+fn pause(pause: &views::Pause) -> Pause {
+    Pause {
+        from: Stamp(pause.from_stamp_ms),
+        until: Stamp(pause.until_stamp_ms),
+        reason: pause.reason.as_str().into(),
+        previous: None,
+        last: None,
     }
 }
 

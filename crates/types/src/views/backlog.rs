@@ -25,7 +25,7 @@ pub struct Backlog {
 pub struct TimeRange {
     /// The first time, or an earlier moment after the time before it.
     pub first_stamp_ms: u64,
-    /// The last time.
+    /// The last time, or a later moment before the time after it.
     pub last_stamp_ms: u64,
     /// Whether work may have been done for these times. Otherwise, they were missed.
     pub was_started: bool,

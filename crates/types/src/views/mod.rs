@@ -18,7 +18,7 @@ pub use info::{
     ClusterInfo, HolderInfo, KeySpace, LockChange, LockInfo, Protocol, ServerInfo, SessionDetails,
     WaiterInfo,
 };
-pub use once::{FillingSpace, Once, OnceSchedule, OnceState, Onces, Output, PastRun};
+pub use once::{FillingSpace, Once, OnceSchedule, OnceState, Onces, Output, PastRun, Pause};
 
 /// A session ID, displayed as 16 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -62,6 +62,23 @@ pub struct Once {
     pub running_for: Option<Duration>,
     /// Whether the responding server's `long_holds_expected` setting covers the key.
     pub expects_long_runs: bool,
+    /// The recent, present and planned pauses, in the order of their starts. They may overlap.
+    pub pauses: Vec<Pause>,
+    /// The time of the latest run when an operator last paused or resumed the job.
+    pub(crate) pauses_seen_stamp_ms: u64,
+}
+
+/// A period in which a recurring job runs only as a repair. Times are in milliseconds since the Unix
+/// epoch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Pause {
+    /// The first moment of the pause.
+    pub from_stamp_ms: u64,
+    /// The first moment after the pause.
+    pub until_stamp_ms: u64,
+    /// The operator's explanation, which may be empty.
+    pub reason: String,
 }
 
 impl Once {
@@ -83,7 +100,7 @@ impl Once {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OnceSchedule {
-    /// The schedule in crontab syntax.
+    /// The schedule, in the syntax of its dialect.
     pub expression: String,
     /// The time zone of the expression.
     pub zone: String,
@@ -274,7 +291,15 @@ impl From<native::Once> for Once {
             backlog: once.backlog.unwrap_or_default().into(),
             running_for: running_ms.map(Duration::from_millis),
             expects_long_runs: once.long_runs_expected,
+            pauses: once.pauses.into_iter().map(Into::into).collect(),
+            pauses_seen_stamp_ms: once.pauses_seen_stamp_ms,
         }
+    }
+}
+
+impl From<native::Pause> for Pause {
+    fn from(native::Pause { from_stamp_ms, until_stamp_ms, reason, .. }: native::Pause) -> Self {
+        Self { from_stamp_ms, until_stamp_ms, reason }
     }
 }
 

@@ -735,7 +735,7 @@ pub mod begin_once {
 /// 30 s, or 10% of the distance to the preceding scheduled time if that is less.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Schedule {
-    /// In crontab syntax. At most 512 bytes together with `zone`.
+    /// In the syntax of its dialect. At most 512 bytes together with `zone`.
     #[prost(string, tag = "1")]
     pub expression: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
@@ -943,6 +943,12 @@ pub struct Once {
     /// The retention that the latest run has requested, or 0 for the default.
     #[prost(uint64, tag = "25")]
     pub keep_ms: u64,
+    /// The recent, present and planned pauses, ordered by their starts.
+    #[prost(message, repeated, tag = "26")]
+    pub pauses: ::prost::alloc::vec::Vec<Pause>,
+    /// The value of `asked_stamp_ms` when an operator last paused or resumed the job.
+    #[prost(uint64, tag = "27")]
+    pub pauses_seen_stamp_ms: u64,
 }
 /// Nested message and enum types in `Once`.
 pub mod once {
@@ -1021,6 +1027,7 @@ pub struct TimeRange {
     /// The first time, or an earlier moment after the time before it.
     #[prost(uint64, tag = "1")]
     pub first_stamp_ms: u64,
+    /// The last time, or a later moment before the time after it.
     #[prost(uint64, tag = "2")]
     pub last_stamp_ms: u64,
     /// Work may have been done. Otherwise, the times were missed.
@@ -1146,7 +1153,7 @@ pub struct ResolveOnce {
     pub name: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub if_token: u64,
-    #[prost(oneof = "resolve_once::Resolution", tags = "3, 4, 5, 6, 7")]
+    #[prost(oneof = "resolve_once::Resolution", tags = "3, 4, 5, 6, 7, 8, 9")]
     pub resolution: ::core::option::Option<resolve_once::Resolution>,
 }
 /// Nested message and enum types in `ResolveOnce`.
@@ -1168,7 +1175,38 @@ pub mod resolve_once {
         /// Requires feature level 5.
         #[prost(message, tag = "7")]
         Marked(super::Mark),
+        /// These two ignore `if_token` and the key's lock, and require feature level 5.
+        #[prost(message, tag = "8")]
+        Paused(super::Pause),
+        #[prost(message, tag = "9")]
+        Resumed(super::Resume),
     }
+}
+/// A period in which a call that would run a recurring job is rejected with PAUSED.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Pause {
+    /// In a request, 0 is the present time.
+    #[prost(uint64, tag = "1")]
+    pub from_stamp_ms: u64,
+    /// The first moment after the pause, at most 400 days ahead.
+    #[prost(uint64, tag = "2")]
+    pub until_stamp_ms: u64,
+    /// At most 200 bytes.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+    /// In a request: the last scheduled time before the end, if it is known.
+    #[prost(message, optional, tag = "4")]
+    pub last: ::core::option::Option<Schedule>,
+    /// The same for the start.
+    #[prost(message, optional, tag = "5")]
+    pub previous: ::core::option::Option<Schedule>,
+}
+/// Ends the present pauses of a job, and cancels the planned ones.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Resume {
+    /// The last scheduled time that has passed, if it is known.
+    #[prost(message, optional, tag = "1")]
+    pub last: ::core::option::Option<Schedule>,
 }
 /// Records runs as completed, in one step. Future times are rejected with CLOCKS_DIFFER.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1248,7 +1286,7 @@ pub struct SetOnceLimit {
 /// Declares that the restore lost no runs, so that keys without a record are treated as new.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TrustOnces {}
-/// The request was rejected. Codes 1 to 13, 15 to 19 and 25 to 28 come from the replicated state
+/// The request was rejected. Codes 1 to 13, 15 to 19, 25 to 28 and 30 come from the replicated state
 /// machine: every node reaches the same result, and nothing was changed. Other codes come from the
 /// responding node and apply only to this copy, so an earlier copy may still be executed.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1324,6 +1362,8 @@ pub mod refused {
         NotMissed = 28,
         /// The key's record on a backend is unreadable.
         Damaged = 29,
+        /// The job is paused, so the call starts no run.
+        Paused = 30,
         /// The responding node returns the following codes before it proposes the request.
         ///
         /// The request is malformed, or the connection has no session.
@@ -1369,6 +1409,7 @@ pub mod refused {
                 Self::Superseded => "SUPERSEDED",
                 Self::NotMissed => "NOT_MISSED",
                 Self::Damaged => "DAMAGED",
+                Self::Paused => "PAUSED",
                 Self::BadRequest => "BAD_REQUEST",
                 Self::NotFound => "NOT_FOUND",
                 Self::Overloaded => "OVERLOADED",
@@ -1404,6 +1445,7 @@ pub mod refused {
                 "SUPERSEDED" => Some(Self::Superseded),
                 "NOT_MISSED" => Some(Self::NotMissed),
                 "DAMAGED" => Some(Self::Damaged),
+                "PAUSED" => Some(Self::Paused),
                 "BAD_REQUEST" => Some(Self::BadRequest),
                 "NOT_FOUND" => Some(Self::NotFound),
                 "OVERLOADED" => Some(Self::Overloaded),

@@ -11,8 +11,8 @@
 //! ```text
 //! Head · Features? · Silence? · OldCluster* · Retired* · Rewinds? · PendingGrant*
 //!      · OnceHead? · TrustedGap? · OnceLimit?
-//!      · (Once · OnceDetails? · OnceTracking? · OnceRepairs?)* · OnceOrigin* · ForgottenOnce*
-//!      · Access*
+//!      · (Once · OnceDetails? · OnceTracking? · OnceRepairs? · OncePauses?)* · OnceOrigin*
+//!      · ForgottenOnce* · Access*
 //!      · (Session · Connection? · Lease? · Ids? · Answer*)*
 //!      · (Lock · (Hold · Handle*)* · Waiter*)* · (Data* · Znode)+ · (Data* · Upload)*
 //!      · KeyUsers? · Key* · Consul* · Charge* · End
@@ -39,7 +39,7 @@
 //!   2. A key that has only a registered schedule has its `OnceTracking` record first.
 //! - Version 7 adds `Retired`, `Rewinds` and `TrustedGap`. It is written from feature level 3.
 //! - Version 8 adds `OnceRepairs`. It is written from feature level 4.
-//! - Version 9 has the same records. It is written from feature level 5.
+//! - Version 9 adds `OncePauses`. It is written from feature level 5.
 //!
 //! The reader treats its input as untrusted. Records are limited to 4 MiB, memory grows only with
 //! the records read, inconsistencies are errors, and the result must pass [`StateMachine::check`].
@@ -63,7 +63,7 @@ use crate::model::encoding::encode_to;
 use crate::model::octets;
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
-use crate::once::{OnceDetails, OnceHead, OnceRecord, Repairs, RestoreGap, Tracking};
+use crate::once::{OnceDetails, OnceHead, OnceRecord, Pauses, Repairs, RestoreGap, Tracking};
 use crate::sessions::{CachedReply, Owner, Session};
 use crate::znodes::ZnodeRecord;
 use crate::{
@@ -158,9 +158,11 @@ impl StateMachine {
             let details = record.details().map(|details| Record::OnceDetails(name, details));
             let tracking = record.tracking.clone().map(|it| Record::OnceTracking(name, it));
             let repairs = record.repairs.clone().map(|it| Record::OnceRepairs(name, it));
+            let pauses = Some(record.pauses.clone()).filter(|it| !it.is_empty());
+            let pauses = pauses.map(|it| Record::OncePauses(name, it));
             let records = match record.has_runs() {
-                true => [Some(Record::Once(name, record)), details, tracking, repairs],
-                false => [tracking, details, repairs, None],
+                true => [Some(Record::Once(name, record)), details, tracking, repairs, pauses],
+                false => [tracking, details, repairs, pauses, None],
             };
             records.iter().flatten().try_for_each(|record| writer.write(record))?;
         }
@@ -358,6 +360,8 @@ enum Record<'a> {
     Rewinds(super::time::Rewinds),
     /// The scheduled times of a run-once key that need a repair.
     OnceRepairs(&'a str, Repairs),
+    /// The pauses of a recurring job.
+    OncePauses(&'a str, Pauses),
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use super::{Head, HoldRecord, REVISION_MAX, Record, SessionRecord, WaiterRecord}
 use crate::access::Ids;
 use crate::locks::{Hold, Lock, Ticket, Waiter};
 use crate::machine::upload::{Upload, Uploads};
-use crate::once::{OnceDetails, OnceLoader, Repairs, Tracking};
+use crate::once::{OnceDetails, OnceLoader, Pauses, Repairs, Tracking};
 use crate::sessions::{CachedReply, Handle, QueueEntry, ReplyCache, Session};
 use crate::znodes::{Kind, ZnodeRecord};
 use crate::{
@@ -85,6 +85,7 @@ impl Reader {
             Record::OnceDetails(name, details) => self.add_once_details(name, details),
             Record::OnceTracking(name, tracking) => self.add_once_tracking(name, tracking),
             Record::OnceRepairs(name, repairs) => self.add_once_repairs(name, repairs),
+            Record::OncePauses(name, pauses) => self.add_once_pauses(name, pauses),
             Record::ForgottenOnce(name) => {
                 check_lock_name(name).map_err(|_| "a run-once key has an invalid name")?;
                 self.state.once.add_forgotten(&name.into());
@@ -294,6 +295,13 @@ impl Reader {
         let record = self.state.once.get(name).filter(|it| it.tracking.is_some());
         let mut record = record.ok_or("unrepaired times do not fit their key")?;
         record.repairs = Some(repairs);
+        self.state.once.put(&name.into(), &record);
+        Ok(())
+    }
+
+    fn add_once_pauses(&mut self, name: &str, pauses: Pauses) -> Result<(), String> {
+        let mut record = self.state.once.get(name).ok_or("pauses belong to no run-once key")?;
+        record.pauses = pauses;
         self.state.once.put(&name.into(), &record);
         Ok(())
     }

@@ -21,7 +21,7 @@ const CALENDAR_BYTES: usize = 96;
 /// The fixed size of a history entry, in bytes.
 const HISTORY_ENTRY_BYTES: usize = 80;
 
-/// The size of a range of unrepaired times, in bytes.
+/// The fixed size of a pause or a range of unrepaired times, in bytes.
 const RANGE_BYTES: usize = 24;
 
 /// The headroom of a small limit, which allows several concurrent runs.
@@ -92,7 +92,11 @@ pub(super) fn record_size_bytes(name: &str, record: &OnceRecord, reservation: Re
         let output = repairs.failure.as_ref().map_or(0, |(_, it)| it.output.size_bytes());
         output + repairs.backlog.ranges.len() * RANGE_BYTES
     });
-    (name.len() + parts.sum::<usize>() + open + registration + repairs) as u64
+    let pauses = record.pauses.periods.iter().map(|pause| {
+        let calendars = pause.previous.iter().chain(&pause.last).map(|it| of_calendar(it));
+        pause.reason.len() + calendars.sum::<usize>() + RANGE_BYTES
+    });
+    (name.len() + parts.chain(pauses).sum::<usize>() + open + registration + repairs) as u64
 }
 
 /// Returns the estimated number of bytes needed to store `name` in the set of forgotten keys.

@@ -219,7 +219,7 @@ fn full_store_or_quota_rejects_only_new_keys() {
         }
         assert_eq!(store.run("0", Again::Repeat, Some(DONE)), Ok(true));
         assert_eq!(store.run("1", Again::Settled, Some(DONE)), Ok(true));
-        assert_eq!(store.state.once_counts(store.now).keys, keys + 2);
+        assert_eq!(store.state.once_counts().keys, keys + 2);
     }
 }
 
@@ -289,7 +289,7 @@ fn expiry_of_many_records_is_divided_among_commands() {
         .for_each(|key| assert_eq!(store.run(&key.to_string(), Again::Ask, Some(DONE)), Ok(true)));
     let left = [0, 0, 16 * 86_400_000, 0].map(|passed_ms| {
         store.apply(&Command::PassTime { passed_ms });
-        store.state.once_counts(store.now).keys
+        store.state.once_counts().keys
     });
     assert_eq!(left, [2_500, 2_500, 500, 0]);
 }
@@ -311,7 +311,7 @@ fn sweep_of_a_large_store_needs_one_command_unless_old_servers_may_apply_it() {
     store.apply(&Command::PassTime { passed_ms: 1 });
     store.apply(&Command::RaiseFeatureLevel { to: FeatureLevel::ONCE_CAPACITY });
     assert_eq!([sweep(&mut store), sweep(&mut store)], [Some(1); 2]);
-    assert_eq!(store.state.once_counts(store.now).keys, 10_001);
+    assert_eq!(store.state.once_counts().keys, 10_001);
 
     // A server that loads a snapshot has other blocks, but must delete the same records.
     let snapshot = |state: &StateMachine| {
@@ -325,6 +325,6 @@ fn sweep_of_a_large_store_needs_one_command_unless_old_servers_may_apply_it() {
         store.apply(&command);
         loaded.apply(store.now, &command, &mut Vec::new());
         assert!(snapshot(&loaded) == snapshot(&store.state));
-        assert_eq!(store.state.once_counts(store.now).keys, left);
+        assert_eq!(store.state.once_counts().keys, left);
     }
 }

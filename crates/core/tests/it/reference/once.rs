@@ -260,6 +260,7 @@ impl OnceModel {
         Some(OnceView {
             calendar: None,
             start_delay_ms: 0,
+            pauses: Default::default(),
             name: key.into(),
             status: match newest.outcome {
                 Outcome::Done { .. } => OnceStatus::Done,

@@ -99,7 +99,11 @@ impl Requests {
         check_name(&resolve.name)?;
         let level = match resolve.resolution {
             Some(resolve_once::Resolution::AcknowledgedStampMs(_)) => FeatureLevel::LASTING_RECORDS,
-            Some(resolve_once::Resolution::Marked(_)) => FeatureLevel::STEADY_JOBS,
+            Some(
+                resolve_once::Resolution::Marked(_)
+                | resolve_once::Resolution::Paused(_)
+                | resolve_once::Resolution::Resumed(_),
+            ) => FeatureLevel::STEADY_JOBS,
             _ => return self.propose_resolution(id, &resolve),
         };
 
@@ -108,7 +112,7 @@ impl Requests {
             let mut news = this.node.key_news();
             let raised = news.wait_for(|news| news.feature_level >= level);
             if !matches!(timeout(LEVEL_TIMEOUT, raised).await, Ok(Ok(_))) {
-                return Err(error::not_supported_by_all("this way of marking runs"));
+                return Err(error::not_supported_by_all("this change to a job"));
             }
             this.propose_resolution(id, &resolve)
         })
@@ -122,6 +126,9 @@ impl Requests {
             (None, Some(resolve_once::Resolution::Forgotten(true))) => Resolution::Forgotten,
             (None, Some(resolve_once::Resolution::AcknowledgedStampMs(ms))) => {
                 Resolution::Acknowledged(Stamp(*ms))
+            }
+            _ if let Some(change) = conversions::pause_change(resolve) => {
+                Resolution::Pauses(change)
             }
             _ => return Err(error::bad_request("the run must be completed or forgotten")),
         };

@@ -188,7 +188,7 @@ public final class OnceRequest {
      *
      * @throws OnceInterruptedException if the outcome of an earlier run is unknown, or the work
      *     returned after it was told to stop
-     * @throws JobPausedException if a new run is due, but an operator has paused the job
+     * @throws JobPausedException if the work would run, but an operator has paused the job
      * @throws WorkInterruptedException if the lock was lost during the work
      * @throws UnknownOutcomeException if the work completed, but its result may not be stored
      * @throws NoResultException if the job completed, but its result cannot be stored or read
@@ -297,7 +297,7 @@ public final class OnceRequest {
      * Acquires the key's lock and returns the key's state. Close the returned value. If this method
      * throws, no work is due. It throws the errors of {@link LockRequest#acquire(Duration)}.
      *
-     * @throws JobPausedException if a new run is due, but an operator has paused the job
+     * @throws JobPausedException if the work would run, but an operator has paused the job
      * @throws RefusedException for example with {@code LK-OTHER-INPUT}
      * @throws NoResultException if the job completed, but its result has expired or is no {@code T}
      */

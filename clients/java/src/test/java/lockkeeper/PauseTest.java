@@ -44,14 +44,18 @@ class PauseTest extends ServerFixture {
     }
 
     @Test
-    void aRunThatHasBegunIsRepeatedAndReplayedDuringAPause() throws Exception {
+    void aRunThatHasBegunIsReplayedButNotRepeatedDuringAPause() throws Exception {
         OnceRequest job = client.once(name).schedule(schedule);
         try (var _ = job.begin(String.class)) {
             pause();
             assertFalse(other.once(name).schedule(schedule).runOrSkip(lease -> fail()));
         }
 
+        assertThrows(JobPausedException.class, () -> job.repeatInterrupted().run(lease -> fail()));
+        server.cli("once", "resume", name);
         assertEquals("a", job.repeatInterrupted().run(String.class, lease -> "a"));
+
+        pause();
         assertEquals("a", job.run(String.class, lease -> "b"));
     }
 

@@ -12,7 +12,7 @@ import java.lang.annotation.Target;
  * is interrupted if the lock is lost. {@link CurrentLock} has the fencing token.
  *
  * <p>The run includes the method's {@code @Async} calls and the Spring Batch jobs in {@link #jobs},
- * and completes only if they do. While an operator has paused the job, calls start no new run, and
+ * and completes only if they do. While an operator has paused the job, calls do not run it, and
  * return normally.
  *
  * <p>All text attributes can contain <code>${...}</code> placeholders.
