@@ -195,7 +195,7 @@ impl JobHealth {
                 ("earlier runs were never completed", why, self.unrepaired_advice())
             }
         };
-        why.extend(self.later_absence(problem));
+        why.extend(self.later_absence(problem).into_iter().chain(self.forced_run(problem)));
 
         Problem {
             cause: self.cause(problem),
@@ -223,6 +223,23 @@ impl JobHealth {
             _ => return None,
         };
         Some(format!("The latest time without a run is {}.", time(at_ms)))
+    }
+
+    /// Names a forced run that may have done the work of the run that `problem` concerns.
+    fn forced_run(&self, problem: &JobProblem) -> Option<String> {
+        let since_ms = match *problem {
+            JobProblem::Overdue(Some(RunId::At(at_ms))) => at_ms,
+            JobProblem::Interrupted(_) => self.job.begun_stamp_ms,
+            _ => return None,
+        };
+        let mut forced = self.job.history.iter().filter(|run| run.is_forced);
+        let run =
+            forced.rfind(|it| it.state == OnceState::Done && it.begun_stamp_ms >= since_ms)?;
+        Some(format!(
+            "A forced run started at {}, and completed. If it did this work, mark the run as \
+             completed instead of retrying it.",
+            time(run.begun_stamp_ms)
+        ))
     }
 
     /// Returns the command that ends [`JobProblem::PauseIgnored`], and changes no pause.

@@ -35,7 +35,7 @@ pub(crate) use self::inspect::{
 };
 pub(crate) use self::lock::{HoldOptions, Lock, Names, ProgressFormat, Rw, Sem, Try, WaitFor};
 pub(crate) use self::once::{
-    Age, Bulk, Check, Once, OnceCommand, Retry, RunSelection, ScheduleOptions, SetSchedule,
+    Age, Bulk, Check, Once, OnceCommand, Pause, Retry, RunSelection, ScheduleOptions, SetSchedule,
 };
 pub(crate) use self::server::{Dev, Server};
 pub(crate) use self::values::{OnLost, Ttl, duration};

@@ -60,8 +60,8 @@ pub(crate) struct Once {
     #[arg(long)]
     pub(crate) no_store_output: bool,
 
-    /// Exit code if the job has already run, so that its output is replayed [default: 0, but a late
-    /// call with --schedule fails]
+    /// Exit code if the command does not run, because the job has already run or is paused
+    /// [default: 0, but a late call with --schedule fails]
     #[arg(long, value_name = "N")]
     pub(crate) replayed_exit_code: Option<u8>,
 
@@ -132,6 +132,22 @@ pub(crate) struct SetSchedule {
 }
 
 #[derive(Args, Debug)]
+pub(crate) struct Pause {
+    /// Key name
+    pub(crate) name: String,
+    /// When the job may run again, such as "2027-01-12 03:00" in the schedule's zone, or in the
+    /// local zone for an interval. A date means the start of that day
+    #[arg(long, value_name = "TIME")]
+    pub(crate) until: String,
+    /// When the pause starts [default: now]
+    #[arg(long, value_name = "TIME")]
+    pub(crate) from: Option<String>,
+    /// An explanation of at most 200 bytes, which is shown with the job
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    pub(crate) reason: String,
+}
+
+#[derive(Args, Debug)]
 pub(crate) struct Check {
     /// Key names, or a prefix with --all
     #[arg(required_unless_present = "all")]
@@ -177,7 +193,7 @@ pub(crate) struct RunSelection {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OnceCommand {
-    /// Exit with code 65 if a job is failed, interrupted, overdue, hung, unrepaired or missing
+    /// Exit with code 65 if a job has a problem, such as a failed, overdue or hung run
     #[command(after_help = "Example: lockkeeper once check --all")]
     Check(Check),
     /// Run a failed or missed run, or fail if there is nothing to repair
@@ -212,6 +228,19 @@ pub(crate) enum OnceCommand {
     },
     /// Register a job or change its schedule, without running it
     SetSchedule(SetSchedule),
+    /// Skip the runs of a recurring job for a period, without raising alerts
+    ///
+    /// Requires the `operate` permission. The job's other pauses stay in force, and a run that is
+    /// in progress continues. `once retry` and --force still run the job.
+    #[command(after_help = "Example: lockkeeper once pause nightly --until '2027-01-12 03:00'")]
+    Pause(Pause),
+    /// End the present pause of a job, and cancel its planned ones
+    ///
+    /// Requires the `operate` permission. The times that were skipped stay skipped.
+    Resume {
+        /// Key name
+        name: String,
+    },
     /// Record failed, interrupted or missed runs as completed, without running anything
     ///
     /// Requires the `write` permission. Between a restore and `once trust`, a named key without a

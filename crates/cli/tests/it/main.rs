@@ -41,6 +41,7 @@ mod once_identity;
 mod once_marks;
 mod once_operator;
 mod once_output;
+mod once_pause;
 mod once_product;
 mod once_repair;
 mod once_restored;

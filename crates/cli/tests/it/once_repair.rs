@@ -328,3 +328,18 @@ fn check_fails_if_the_cluster_does_not_respond() {
     let url = format!("unix:{}", home.path("absent.sock").display());
     Finished::run(home.command(&check).arg(url)).assert(69, &["[LK-UNREACHABLE]"]);
 }
+
+#[test]
+fn mark_that_would_leave_the_named_time_unmarked_fails() {
+    let site = Site::new("0 3 * * *");
+    site.succeed(&["07 03:00"]);
+    let until = "once mark-completed job --until 2036-01-08T03:00";
+    paste(&site, "08 03:04", until).assert(64, &["is still due", "--at 2036-01-08T02:00:00Z"]);
+    paste(&site, "08 09:00", "once mark-completed job").assert(75, &["name it with --at"]);
+
+    site.call("08 09:00", &["--force"], "").assert(0, &[]);
+    assert!(paste(&site, "08 09:00", "once check job").stdout.contains("A forced run started"));
+    paste(&site, "08 09:00", until).assert(0, &[]);
+    assert!(paste(&site, "08 09:00", until).stdout.contains("nothing to mark"));
+    assert_eq!(site.times("08 09:00"), "completed marked");
+}

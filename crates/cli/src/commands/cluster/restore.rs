@@ -54,6 +54,7 @@ pub(crate) async fn run(flags: &Restore) -> Result<u8, Failure> {
         "When the cluster is running:\n  \
          - Access rules and access tokens are those of the backup, so tokens that were revoked \
          later work again. Review `lockkeeper access ls`, and repeat later changes.\n  \
+         - The pauses of jobs are those of the backup, so repeat later pauses and resumes.\n  \
          - `once` jobs that may have run since the backup exit with code 65. Check them, and then \
          run `lockkeeper once trust`. The metric lockkeeper_once_needs_trust is 1 until then.",
     )?;

@@ -85,6 +85,10 @@ pub(crate) async fn run(
     let acquired = Acquired { waited: start.elapsed(), at: text::now_rfc3339(), url };
     let guards = match outcome {
         WaitOutcome::Held(guards) => guards,
+        WaitOutcome::Skipped => {
+            let plan = request.once.ok_or_else(|| io::Error::other("`once` has no options"))?;
+            return once::skip(global, &plan, &request.name, client.as_ref(), &mut progress).await;
+        }
         WaitOutcome::Once(begun) => {
             let plan = request.once.ok_or_else(|| io::Error::other("`once` has no options"))?;
             let outcome = once::resolve(global, &plan, *begun, client.as_ref(), &mut progress);

@@ -35,6 +35,8 @@ pub(super) enum WaitOutcome {
     Held(Vec<Guard>),
     /// The cluster's response to a run-once request.
     Once(Box<Begun<Once>>),
+    /// The job is paused.
+    Skipped,
 }
 
 /// Waits for the lock. If the user specified no TTL and the default TTL exceeds the servers'
@@ -82,8 +84,10 @@ async fn wait(
     let requesting = async {
         if let Some(plan) = &request.once {
             let once = plan.request(client, &request.name, request.wait).purpose(purpose);
-            let begun = once.on_wait(on_wait).on_notice(on_notice).begin_record().await?;
-            return Ok(WaitOutcome::Once(Box::new(begun)));
+            return match once.on_wait(on_wait).on_notice(on_notice).begin_record().await {
+                Err(error) if plan.is_skipped(&error) => Ok(WaitOutcome::Skipped),
+                begun => Ok(WaitOutcome::Once(Box::new(begun?))),
+            };
         }
         if let Some(set) = &request.set {
             let guards = set.acquire(client, (purpose, request.wait), on_wait, on_notice).await;

@@ -6,7 +6,7 @@ use lockkeeper::{Client, Error, RefusedCode};
 
 use super::key_list::{self, Entry};
 use super::listing::{self, Filter, Listed, restore_period, unknown};
-use super::{check, mark_times, resolve, set_schedule, show};
+use super::{check, mark_times, pause, resolve, set_schedule, show};
 use crate::args::{Bulk, Confirmation, Global, OnceCommand, Output};
 use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
@@ -34,6 +34,8 @@ pub(crate) async fn run(global: &Global, command: OnceCommand) -> Result<u8, Fai
         OnceCommand::Check(flags) => check::run(global, &flags).await?,
         OnceCommand::Retry(_) => return Err(io::Error::other("`retry` needs a lock").into()),
         OnceCommand::SetSchedule(flags) => set_schedule::run(global, &flags).await?,
+        OnceCommand::Pause(flags) => pause::pause(global, &flags).await?,
+        OnceCommand::Resume { name } => pause::resume(global, &name).await?,
         OnceCommand::MarkCompleted { until: Some(until), result, bulk, .. } => {
             mark_times::until(global, &until, result, &bulk).await?;
         }
@@ -190,6 +192,12 @@ async fn forget(global: &Global, name: &str, bulk: &Bulk) -> Result<(), Failure>
             }
             let health = listing::health(key, restore);
             output::line(format!("{shown}: {}, started at {begun}", health.state()))?;
+            if health.job.is_recurring() {
+                output::line(
+                    "  This also deletes its schedule, pauses and unrepaired times, so it is not \
+                     monitored until its next run. To repeat a run, use `once retry` instead.",
+                )?;
+            }
             resolve::token(&health.job)
         }
         Ok(None) if client.promises().engine == "zookeeper" && !bulk.dry_run => {
@@ -235,6 +243,7 @@ async fn trust(global: &Global, yes: bool) -> Result<(), Failure> {
     };
     output::line(restore.describe(local_time))?;
     output::line("  Any key that ran between those times will run a second time.")?;
+    output::line("  Repeat any `once pause` or `once resume` from that period first.")?;
     if !confirm(
         Confirmation { yes, dry_run: false, now: false },
         "Confirm that no key ran between those times?",

@@ -5,10 +5,12 @@ use std::time::Duration;
 use lockkeeper::views::{Backlog, Once};
 use lockkeeper::{Client, Error, Mark, RefusedCode};
 use lockkeeper_api::jobs::{JobHealth, RunId, stored_schedule};
+use lockkeeper_types::once::timeline::TimeState;
 use serde_json::json;
 use tokio::time::timeout;
 
 use super::bulk::as_output;
+use super::options::mark_run_command;
 use super::repair::{self, Repair};
 use super::resolve::{CLOSE_TIMEOUT, note};
 use super::{listing, timing};
@@ -57,10 +59,11 @@ pub(super) async fn until(
         return Err(Failure::new(Reason::Usage, "--until requires a single key"));
     };
     let client = Target::of(global)?.connect_for_query(global).await?;
-    let job = listing::get(global, &client, name).await?.0.job;
+    let (health, _) = listing::get(global, &client, name).await?;
+    let job = &health.job;
     if job.schedule.is_none() && job.backlog == Backlog::default() {
         let what = "the key has no schedule, so omit --until";
-        return Err(repair::failure(&job, Reason::Usage, what));
+        return Err(repair::failure(job, Reason::Usage, what));
     }
 
     let zone = job.schedule.as_ref().map_or("UTC", |schedule| &schedule.zone);
@@ -74,11 +77,32 @@ pub(super) async fn until(
             .advise("Only times that have passed can be marked."));
     }
 
-    let which = format!("all failed and missed times up to {}", rfc3339(until_ms));
+    let mut which = format!("all failed and missed times up to {}", rfc3339(until_ms));
+    if let Some(due_ms) = due_time(&health).filter(|due_ms| *due_ms <= until_ms) {
+        let due = rfc3339(due_ms);
+        if due_ms == until_ms || health.problems.is_empty() {
+            let what = format!("nothing was changed: {due} is still due, so its call may yet run");
+            let command = mark_run_command(name, RunId::At(due_ms));
+            let advice = format!("To mark that time, use `{command}`.");
+            return Err(Failure::new(Reason::Usage, what).about(name).advise(advice));
+        }
+        which += &format!(", except for {due}, which is still due,");
+    }
+    if health.problems.is_empty() && job.running_for.is_none() {
+        note(global, format!("{}: nothing to mark: no time needs a repair", Printable(name)))?;
+        return report(global, &[], &[]);
+    }
+
     let mark = Mark::Until(job.schedule.as_ref().and_then(stored_schedule), until);
     let admin = client.admin();
     let request = admin.mark_completed(name, mark, 0, as_output(&result.unwrap_or_default()));
-    confirm_and_send(global, &client, &job, &which, request, bulk).await
+    confirm_and_send(global, &client, job, &which, request, bulk).await
+}
+
+/// Returns the scheduled time that has passed, but whose run is not late yet.
+fn due_time(health: &JobHealth) -> Option<u64> {
+    let latest = health.timeline(|timeline| timeline.recent(1)).pop()?;
+    (latest.state == TimeState::Due).then_some(latest.at.0)
 }
 
 async fn confirm_and_send(

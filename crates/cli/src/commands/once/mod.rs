@@ -8,6 +8,7 @@ mod key_list;
 mod listing;
 mod mark_times;
 pub(crate) mod options;
+mod pause;
 mod repair;
 #[cfg(linux)]
 mod replay;

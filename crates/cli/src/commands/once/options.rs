@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::time::{Duration, SystemTime};
 
 use clap::Args as _;
-use lockkeeper::{Client, Error, OnceRequest, Schedule};
+use lockkeeper::{Client, Error, OnceRequest, RefusedCode, Schedule};
 use lockkeeper_api::jobs::RunId;
 use lockkeeper_types::schedule::cron_tz_conflict;
 
@@ -19,8 +19,19 @@ use crate::output::hints::{line, with_name};
 use crate::output::text::Printable;
 
 /// The words that `once` reads as a subcommand if they are its first argument.
-const SUBCOMMANDS: [&str; 9] =
-    ["ls", "show", "check", "retry", "set-schedule", "mark-completed", "forget", "trust", "help"];
+const SUBCOMMANDS: [&str; 11] = [
+    "ls",
+    "show",
+    "check",
+    "retry",
+    "set-schedule",
+    "pause",
+    "resume",
+    "mark-completed",
+    "forget",
+    "trust",
+    "help",
+];
 
 /// Returns the advice for a word that users expect to be a subcommand of `once`.
 pub(crate) fn subcommand_advice(word: &str) -> Option<String> {
@@ -33,6 +44,8 @@ pub(crate) fn subcommand_advice(word: &str) -> Option<String> {
                 "Use `lockkeeper once retry KEY -- CMD`, without the schedule.".to_owned(),
             );
         }
+        "suspend" | "disable" | "skip" => "pause KEY --until TIME",
+        "unpause" | "enable" => "resume KEY",
         "rm" | "delete" | "remove" => "forget KEY",
         _ => return None,
     };
@@ -299,6 +312,12 @@ impl OnceOptions {
         } else {
             failure
         }
+    }
+
+    /// Returns whether `error` means that a pause has skipped this call. A retry fails instead.
+    pub(crate) fn is_skipped(&self, error: &Error) -> bool {
+        self.retry.is_none()
+            && matches!(error, Error::Refused(it) if it.code == RefusedCode::Paused)
     }
 
     pub(crate) fn zone_warning(&self) -> Option<String> {

@@ -71,8 +71,13 @@ impl Repair {
             }
             (timeline::Repair::Other(Stamp(at_ms)), _) => {
                 let (schedule, at) = (schedule_of(job)?, system_time(at_ms));
-                let is_due =
-                    at_ms >= next_due_ms(job) && schedule.time_of(SystemTime::now())? == at;
+                // A pause refuses a regular call.
+                let pauses = timeline::view(job).pauses;
+                let is_paused =
+                    pauses.covers(Stamp(at_ms)) || pauses.covers(Stamp(job.now_stamp_ms));
+                let is_due = at_ms >= next_due_ms(job)
+                    && schedule.time_of(SystemTime::now())? == at
+                    && !is_paused;
                 if is_due { Call::Due(schedule, at) } else { Call::CatchUp(schedule, at) }
             }
         };

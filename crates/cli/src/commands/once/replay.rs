@@ -1,13 +1,15 @@
 //! Replays the stored output of a completed run, and tells scripts how complete that output is.
 
+use std::cmp::Reverse;
 use std::io;
 use std::time::Duration;
 
 use lockkeeper::Dialect;
-use lockkeeper::views::{Once, Output};
+use lockkeeper::views::{Once, Output, Pause};
 use serde_json::json;
 
 use super::options::OnceOptions;
+use super::pause;
 use super::timing::Start;
 use crate::args::Global;
 use crate::output::exit::{Failure, Reason};
@@ -88,10 +90,8 @@ pub(super) fn replay(
     };
     let done_ms = record.done_stamp_ms.unwrap_or(record.begun_stamp_ms);
     let completed = format!("completed at {}{}", local_time(done_ms), by(&record.host));
-    let accepts_loss = !plan.stores_output || plan.truncated_exit_code.is_some();
     if let Some(loss) = completeness.loss()
-        && !accepts_loss
-        && is_stdout_captured()
+        && plan.needs_output()
     {
         let show = line(&with_name(&["once", "show"], &record.name, &[]));
         let failure = Failure::new(Reason::NoResult, format!("{completed}, but {loss}"));
@@ -120,6 +120,53 @@ pub(super) fn replay(
     stored(io::stdout().lock(), &result)?;
     let truncated = plan.truncated_exit_code.filter(|_| completeness != Completeness::Complete);
     Ok(truncated.or(plan.replayed_exit_code).unwrap_or(0))
+}
+
+/// Says why a call of a paused job ran nothing, and returns the exit code. The job has no output
+/// for this call, so the rules for a replay without output apply.
+pub(super) fn skip(
+    global: &Global,
+    plan: &OnceOptions,
+    name: &str,
+    record: Option<&Once>,
+    progress: &Progress,
+) -> Result<u8, Failure> {
+    let pause = record.and_then(|job| Some((job, cause_of_skip(job)?)));
+    let period = pause.map(|(job, pause)| format!(" {}", pause::describe(job, pause)));
+    let what = format!("not run: the job is paused{}", period.unwrap_or_default());
+    if plan.needs_output() {
+        return Err(Failure::new(Reason::NoResult, what).about(name).advise(
+            "The call has no output. If the caller does not need it, add --truncated-exit-code 0 \
+             or --no-store-output.",
+        ));
+    }
+
+    let details = json!({
+        "until": pause.map(|(_, pause)| rfc3339(pause.until_stamp_ms)),
+        "reason": pause.map(|(_, pause)| &pause.reason),
+        "scheduled_at": plan.scheduled_time().map(text::utc_seconds),
+    });
+    if !progress.report("skipped", details) && !global.quiet {
+        stderr_line(&format!("lockkeeper: {}: {what}.", Printable(name)));
+    }
+    Ok(plan.truncated_exit_code.or(plan.replayed_exit_code).unwrap_or(0))
+}
+
+/// Returns the pause that is nearest to the present. A call can be early or late for its time.
+fn cause_of_skip(job: &Once) -> Option<&Pause> {
+    let now_ms = job.now_stamp_ms;
+    let distance_ms = |pause: &&Pause| {
+        let since_end_ms = now_ms.saturating_sub(pause.until_stamp_ms.saturating_sub(1));
+        (pause.from_stamp_ms.saturating_sub(now_ms) + since_end_ms, Reverse(pause.until_stamp_ms))
+    };
+    job.pauses.iter().min_by_key(distance_ms)
+}
+
+impl OnceOptions {
+    /// Returns whether the caller captures the output, and has not accepted its loss.
+    fn needs_output(&self) -> bool {
+        self.stores_output && self.truncated_exit_code.is_none() && is_stdout_captured()
+    }
 }
 
 /// Rejects a call that suggests a skipped run.

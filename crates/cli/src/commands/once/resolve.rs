@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lockkeeper::Client;
 use lockkeeper::views::{Once, OnceState};
-use lockkeeper_api::jobs::JobHealth;
+use lockkeeper_api::jobs::{JobHealth, JobProblem};
 
 use super::bulk::{Action, Key, NO_RECORD, Replaced, Selection, as_output};
 use super::key_list::Entry;
@@ -27,7 +27,8 @@ const BATCH: usize = 10_000;
 const LOST_RUN: &str =
     "a later run may be missing from the backup; name it with --at, as `once check` shows";
 
-const MISSED_RUN: &str = "; to mark another run, name it with --at, as `once check` shows";
+const MISSED_RUN: &str = "its latest run has completed; to mark another run, name it with --at, \
+    as `once check` shows";
 
 const REAL_RUN: &str = "it has really completed, with another result; to replace that result, \
     name the run with --if-token";
@@ -83,6 +84,10 @@ async fn mark_keys(
             let is_stored = |it: &&String| health.job.output == Some(as_output(it));
             match entry.result.as_ref().or(result.as_ref()).filter(|it| !is_stored(it)) {
                 Some(result) => replace_result(selection, &health, result, bulk),
+                // Without a token, the operator means the run that the job lacks.
+                None if entry.token.is_none() && lacks_run(&health) => {
+                    selection.reject(&health.job.name, MISSED_RUN)
+                }
                 None => note_completed(global, &health),
             }
         }
@@ -112,8 +117,13 @@ fn replace_result(
 }
 
 fn note_completed(global: &Global, health: &JobHealth) -> Result<(), Failure> {
-    let more = if health.problems.is_empty() { "" } else { MISSED_RUN };
-    note(global, format!("{}: already completed{more}", Printable(&health.job.name)))
+    note(global, format!("{}: already completed", Printable(&health.job.name)))
+}
+
+fn lacks_run(health: &JobHealth) -> bool {
+    let is_lacking =
+        |it: &_| matches!(it, JobProblem::Overdue(Some(_)) | JobProblem::Unrepaired(_));
+    health.problems.iter().any(is_lacking)
 }
 
 pub(super) async fn forget(global: &Global, entries: &[Entry], bulk: &Bulk) -> Result<(), Failure> {

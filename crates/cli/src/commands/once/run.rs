@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::listing::restore_period;
 use super::options::{OnceOptions, mark_run_command};
 use super::repair;
-use super::replay::{by, replay};
+use super::replay::{self, by, replay};
 use super::timing::Start;
 use crate::args::Global;
 use crate::connect::secrets;
@@ -101,6 +101,25 @@ pub(crate) async fn resolve(
         let _ = timeout(CLOSE_TIMEOUT, client.close()).await;
     }
     Err(ended)
+}
+
+/// Ends a call that a pause has skipped.
+pub(crate) async fn skip(
+    global: &Global,
+    plan: &OnceOptions,
+    name: &str,
+    client: Option<&Client>,
+    progress: &mut Progress,
+) -> Result<u8, Failure> {
+    let mut record = None;
+    if let Some(client) = client {
+        // The record only adds the period and the reason to the message.
+        record = client.admin().get_once(name).await.ok().flatten();
+        let _ = timeout(CLOSE_TIMEOUT, client.close()).await;
+    }
+
+    progress.erase();
+    replay::skip(global, plan, name, record.as_ref(), progress)
 }
 
 /// Reports the start of a run. After an interruption, it names the run's scheduled time.

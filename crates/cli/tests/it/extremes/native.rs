@@ -170,13 +170,18 @@ fn job_scripts() -> Vec<Script> {
         let marked = json!({ "runs": runs, "time": at(3)["schedule"], "until_stamp_ms": "$t3" });
         ("resolve_once", json!({ "name": "$name", "if_token": "$token", "marked": marked }))
     };
-    for mark in [mark("AT"), mark("UNTIL")] {
+    let last = at(3)["schedule"].take();
+    let pause = json!({ "until_stamp_ms": "$t4", "previous": last, "last": last });
+    let paused = json!({ "name": "$name", "paused": pause });
+    let resumed = json!({ "name": "$name", "resumed": { "last": last } });
+    let pauses = [paused, resumed].map(|request| ("resolve_once", request));
+    for change in [mark("AT"), mark("UNTIL")].into_iter().chain(pauses) {
         scripts.extend(Script::scheduled(&[
             open(),
             acquire(),
             ("set_schedule", at(1)),
             ("release", json!({ "acquire": "$acquire" })),
-            mark,
+            change,
         ]));
     }
     scripts
