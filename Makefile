@@ -404,7 +404,7 @@ overload: server-bin
 
 # --- Benchmarks for the figures in the manual -----------------------------------------------------
 
-BENCHMARKS := bench bench-services bench-faults once-capacity zookeeper-load
+BENCHMARKS := bench bench-services bench-faults job-status once-capacity zookeeper-load
 .PHONY: $(BENCHMARKS)
 # Measure the build that the packages contain.
 $(BENCHMARKS): PROFILE := dist
@@ -431,6 +431,11 @@ bench-faults: server-bin
 	TMPDIR=$(or $(DATA),$(TARGET_DIR)) python3 -B bench/compare/availability.py --publish \
 		--lockkeeper $(SERVER_BIN) --etcd $(or $(ETCD),$(ENGINES)/bin/etcd) \
 		--etcd-client $(TARGET_DIR)/bench/bin/etcd-load $(LOAD)
+
+## Measures the status views of 10,000 hourly jobs, before and after an outage of 10 days.
+## Usage: make job-status [LOAD="--jobs 1000 --runs 20"]
+job-status: server-bin
+	TMPDIR=$(or $(DATA),$(TARGET_DIR)) python3 -B bench/compare/job_status.py $(SERVER_BIN) $(LOAD)
 
 ## Measures memory, restart, catch-up, backup, snapshots and expiry with many run-once records.
 ## Usage: make once-capacity [LOAD="--records 10000000"] [DATA=DIR]

@@ -8,5 +8,6 @@ python=$(venv bench-check --no-compile -r requirements.txt \
   -c "$ROOT/clients/python/requirements-dev.txt" pytest)/bin/python
 
 "$ROOT/scripts/lint/python-tool.sh" mypy --strict --no-error-summary --python-executable "$python" \
-  --cache-dir "$TARGET_DIR/bench/mypy" main.py once_capacity.py startup.py faults/cell.py
+  --cache-dir "$TARGET_DIR/bench/mypy" main.py job_status.py once_capacity.py startup.py \
+  faults/cell.py
 "$python" -B -m pytest --quiet -p no:cacheprovider

@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::listing::restore_period;
+use super::listing::{self, restore_period};
 use super::options::{OnceOptions, mark_run_command};
 use super::repair;
 use super::replay::{self, by, replay};
@@ -186,10 +186,11 @@ fn interrupted(
     let by = record.map_or_else(String::new, |record| by(&record.host));
     let what = format!("{shown}: not run: the previous run was started at {since}{by}, {how}");
     let due = record.and_then(|record| {
-        let Some(every) = record.every else {
-            return Some(record.schedule.as_ref()?.next_stamp_ms);
-        };
-        Some(record.asked_stamp_ms.saturating_add(spacing_ms(millis(every))))
+        let next_ms = listing::health(record.clone(), None).next_run_ms;
+        match record.every.filter(|_| next_ms == next_due_ms(record)) {
+            Some(every) => Some(record.asked_stamp_ms.saturating_add(spacing_ms(millis(every)))),
+            None => record.is_recurring().then_some(next_ms),
+        }
     });
     let next = due
         .map_or_else(String::new, |at| format!("\n  The next run is due at {}.", local_time(at)));

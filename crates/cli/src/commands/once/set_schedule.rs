@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use lockkeeper::views::{Once, OnceState};
 use lockkeeper::{Error, RefusedCode, Schedule};
+use lockkeeper_types::once::timeline::{self, Stamp};
 use lockkeeper_types::schedule::is_equivalent;
 use serde_json::json;
 
@@ -110,9 +111,15 @@ fn print(
             "{latest} has passed, and gets no run. For an extra run, use --force."
         ))?;
     }
+
+    let pauses = before.map(|job| timeline::view(job).pauses).unwrap_or_default();
     output::line("next times:")?;
     times.iter().try_for_each(|time| {
-        let due = if *time <= SystemTime::now() { " (due now)" } else { "" };
+        let due = match pauses.covers(Stamp(timing::epoch_ms(*time))) {
+            true => " (skipped, because the job is paused)",
+            false if *time <= SystemTime::now() => " (due now)",
+            false => "",
+        };
         output::line(format!("  {}{due}", text::scheduled_time(*time, schedule.zone())))
     })
 }

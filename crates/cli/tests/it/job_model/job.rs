@@ -155,6 +155,8 @@ impl Job {
     pub(super) fn needs_repair(&self, at: Time) -> bool {
         let slot = self.slots[&at];
         match self.trusted_state_of(at) {
+            // A catch-up run does not repair the latest regular run.
+            State::Failed | State::Interrupted if self.latest == Some(at) => true,
             State::Failed | State::Interrupted | State::Missed => !slot.is_superseded,
             State::Running => slot.outcome.is_some() || self.latest != Some(at),
             _ => false,

@@ -170,14 +170,17 @@ impl Job {
     fn refusal_of_call(&self, is_manual: bool) -> Option<Effect> {
         let at = self.present_time();
         let delay = if is_manual { 0 } else { self.now - at };
+        let is_paused = self.is_paused(at) || self.is_paused(self.now);
         if self.latest == Some(at) && self.needs_repair(at) {
-            return (!is_manual).then_some(Effect::exits("blocked call", REFUSED));
+            return match is_manual {
+                true => is_paused.then_some(Effect::exits("skipped call", 0)),
+                false => Some(Effect::exits("blocked call", REFUSED)),
+            };
         }
         if at <= self.handled && self.latest.is_some() {
             return Some(Effect::exits("replay", if delay > LATE { REFUSED } else { 0 }));
         }
 
-        let is_paused = self.is_paused(at) || self.is_paused(self.now);
         let is_in_doubt = self.doubt_until.is_some_and(|until| at <= until) && !is_manual;
         match (is_paused, delay > self.schedule.period / 2) {
             (true, true) => Some(Effect::named("late call")),
@@ -262,6 +265,15 @@ impl Job {
     }
 
     fn mark_until(&mut self, until: Time) -> Effect {
+        let is_healthy = self.problems().admits(&[]);
+        let due = self.pending_times().rfind(|at| self.state_of(*at) == State::Due);
+        if due.is_some_and(|due| due == until || (due < until && is_healthy)) {
+            return Effect::exits("refused mark", 64);
+        }
+        if is_healthy && self.running.is_none() {
+            return Effect::exits("idle mark", 0);
+        }
+
         let is_effective = self.unrepaired_times().iter().any(|at| *at <= until);
         let passed = self.slots.range(..=until).map(|(at, _)| *at);
         let covered: Vec<_> = passed.filter(|at| self.state_of(*at) != State::Due).collect();
@@ -298,7 +310,8 @@ impl Job {
 
         // A time that is not late yet ends with its schedule, and so does a replaced one.
         for &at in &absent {
-            if self.state_of(at) == State::Due || (is_replacement && absent.len() == 1) {
+            let is_replaced = is_replacement && recent <= at + self.schedule.period / 2;
+            if self.state_of(at) == State::Due || (is_replaced && absent.len() == 1) {
                 self.slots.remove(&at);
             }
         }
