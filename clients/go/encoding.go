@@ -72,6 +72,27 @@ func isLazy(t reflect.Type) bool {
 	return isStream && !typeUse{Type: t}.encodesItself()
 }
 
+// hasInterface reports whether a decoded value of t can have other dynamic types than its original.
+func hasInterface(t reflect.Type, seen map[reflect.Type]bool) bool {
+	if seen[t] || reflect.PointerTo(t).Implements(reflect.TypeFor[json.Unmarshaler]()) {
+		return false
+	}
+	seen[t] = true
+
+	switch t.Kind() {
+	case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map:
+		return hasInterface(t.Elem(), seen)
+	case reflect.Struct:
+		for field := range t.Fields() {
+			isEncoded := (field.IsExported() || field.Anonymous) && field.Tag.Get("json") != "-"
+			if isEncoded && hasInterface(field.Type, seen) {
+				return true
+			}
+		}
+	}
+	return t.Kind() == reflect.Interface
+}
+
 func errLazy(t reflect.Type) error {
 	return fmt.Errorf("the work behind a %v would run without the lock; "+
 		"collect its values inside the job", t)

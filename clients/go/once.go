@@ -19,9 +19,9 @@ type outcome struct {
 	Result  json.RawMessage `json:"result,omitempty"`
 }
 
-// Once runs work at most once per key, and stores its result as JSON. All callers, including the
-// first, receive the result decoded from that JSON, so an interface value has JSON's types, such as
-// [json.Number] and map[string]any. The work's context is that of a [Work].
+// Once runs work at most once per key, and stores its result as JSON. Concurrent and later callers
+// receive that result. If T contains an interface type, the first caller also receives the decoded
+// result, with types such as [json.Number]. The work's context is that of a [Work].
 //
 // If work returns an error, panics or loses its lock, the key is interrupted, and later calls fail
 // with [ErrInterrupted]. See [OnInterrupted] and [Undone]. If the result is not JSON of at most
@@ -72,7 +72,7 @@ func Once[T any](
 		}
 		return l.checkNotStopped(ctx)
 	})
-	if err != nil {
+	if err != nil || !hasInterface(reflect.TypeFor[T](), map[reflect.Type]bool{}) {
 		return result, err
 	}
 	return decodeResult(key, stored, result)

@@ -187,6 +187,18 @@ func TestFirstCallReceivesTheDecodedResult(t *testing.T) {
 	}
 }
 
+func TestFirstCallKeepsTheUnstoredFieldsOfAConcreteType(t *testing.T) {
+	_, client := start(t, longTTL)
+	type account struct {
+		Parent *account
+		Secret any `json:"-"`
+	}
+
+	value := account{Secret: 7}
+	equal(t, must(lk.Once(ctx, client, "a", returns(value, nil))), value)
+	equal(t, must(lk.Once(ctx, client, "a", returns(value, errWork))), account{})
+}
+
 func TestResultThatDoesNotDecodeFailsEveryCall(t *testing.T) {
 	_, client := start(t, longTTL)
 	var value fmt.Stringer = time.Second
