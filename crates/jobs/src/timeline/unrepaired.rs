@@ -92,7 +92,7 @@ impl Timeline<'_> {
         candidates.into_iter().flatten().max()
     }
 
-    /// Returns whether a time has completed, was marked or skipped, or precedes a run that made up for it.
+    /// Returns whether a time needs no run, or precedes a run that made up for it.
     pub(super) fn is_repaired(&self, at: Stamp) -> bool {
         at <= self.superseded_until() || self.state_of(at).is_resolved()
     }

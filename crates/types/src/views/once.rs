@@ -68,8 +68,8 @@ pub struct Once {
     pub(crate) pauses_seen_stamp_ms: u64,
 }
 
-/// A period in which a recurring job runs only as a repair. Times are in milliseconds since the Unix
-/// epoch.
+/// A period in which a recurring job runs only as a repair. Times are in milliseconds since the
+/// Unix epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Pause {

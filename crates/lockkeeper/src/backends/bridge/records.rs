@@ -78,14 +78,7 @@ pub(super) fn handle_request<E: Backend>(
     id: u64,
     request: RequestBody,
 ) -> Option<Body> {
-    let acquire = match &request {
-        RequestBody::BeginOnce(begin)
-        | RequestBody::BeginRun(begin)
-        | RequestBody::CatchUp(begin)
-        | RequestBody::SetSchedule(begin) => begin.acquire,
-        RequestBody::EndOnce(end) => end.acquire,
-        _ => 0,
-    };
+    let acquire = acquire_of(&request);
     let mut state = session.state.lock();
     let held = state.items.get(&acquire).and_then(|item| Some((item, item.token()?)));
     let Some((item, token)) = held else {
@@ -142,6 +135,18 @@ pub(super) fn handle_request<E: Backend>(
         holder.shortened
     }));
     None
+}
+
+/// Returns the sequence number of the acquire request whose lock a run-once request needs.
+const fn acquire_of(request: &RequestBody) -> u64 {
+    match request {
+        RequestBody::BeginOnce(begin)
+        | RequestBody::BeginRun(begin)
+        | RequestBody::CatchUp(begin)
+        | RequestBody::SetSchedule(begin) => begin.acquire,
+        RequestBody::EndOnce(end) => end.acquire,
+        _ => 0,
+    }
 }
 
 /// Applies a run-once request, retrying temporary failures. Returns `None` if the session ends
