@@ -39,7 +39,7 @@ fn paused_nights_are_skipped_whether_or_not_the_scheduler_calls() {
 
         assert_eq!(site.runs(), "07T02:00, 10T02:00");
         assert_eq!(site.times("10 12:00"), "completed skipped skipped completed");
-        once(&site, "10 12:00", "set-schedule job --schedule @daily").assert(0, &[]);
+        once(&site, "10 12:00", "set-schedule job --schedule @daily --tz UTC").assert(0, &[]);
         assert_eq!(site.check("10 12:00"), Value::Null);
     }
 }
@@ -112,7 +112,7 @@ fn invalid_pause_changes_nothing() {
         ("job --from 2036-01-07 --until 2036-01-09", 64, "cannot start in the past"),
         (&long, 64, "at most 200 bytes"),
         ("single --until 2036-01-09", 64, "a schedule or an interval"),
-        ("other --until 2036-01-09", 66, "once set-schedule"),
+        ("other --until 2036-01-09", 64, "once set-schedule"),
     ] {
         once(&site, "07 12:00", &format!("pause {line}")).assert(code, &[message]);
     }

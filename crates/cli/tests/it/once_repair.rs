@@ -335,7 +335,7 @@ fn mark_that_would_leave_the_named_time_unmarked_fails() {
     site.succeed(&["07 03:00"]);
     let until = "once mark-completed job --until 2036-01-08T03:00";
     paste(&site, "08 03:04", until).assert(64, &["is still due", "--at 2036-01-08T02:00:00Z"]);
-    paste(&site, "08 09:00", "once mark-completed job").assert(75, &["name it with --at"]);
+    paste(&site, "08 09:00", "once mark-completed job").assert(75, &["cannot change 1 key"]);
 
     site.call("08 09:00", &["--force"], "").assert(0, &[]);
     assert!(paste(&site, "08 09:00", "once check job").stdout.contains("A forced run started"));

@@ -229,9 +229,7 @@ impl Job {
 
         let earlier = self.slots.iter_mut().filter(|(time, slot)| **time < at || slot.is_foreign);
         for (_, slot) in earlier {
-            // A marked failure keeps its state. A time without a run is superseded in any case.
-            let is_marked_failure = slot.is_acknowledged && slot.outcome.is_some();
-            slot.is_superseded |= state == State::Completed && !is_marked_failure;
+            slot.is_superseded |= state == State::Completed;
             slot.is_acknowledged |= state == State::Marked && is_regular;
         }
     }

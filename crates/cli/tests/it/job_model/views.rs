@@ -265,9 +265,15 @@ impl<'a> Views<'a> {
     }
 }
 
-/// Returns whether a recent time must be listed. Of an earlier schedule, only the runs are.
+/// Returns whether a recent time must be listed. Of an earlier schedule, only the runs are. A
+/// restore hides when the present schedule began, so its earlier times are listed only if they ran
+/// or need a repair.
 fn is_listed(job: &Job, at: Time, is_foreign: bool) -> bool {
-    !job.is_forgotten(at) && (!is_foreign || job.slots[&at].outcome.is_some())
+    let slot = job.slots[&at];
+    let was_changed = job.history.iter().any(|ran| job.schedule.time_of(*ran) != *ran);
+    let is_hidden = was_changed && slot.is_lost && at <= job.handled && !job.needs_repair(at);
+
+    !job.is_forgotten(at) && (!(is_foreign || is_hidden) || slot.outcome.is_some())
 }
 
 fn json_of(site: &Site, line: &[&str]) -> Value {
