@@ -35,7 +35,8 @@ diff-etcd 120 soak SOAK_STAGES=diff-etcd SOAK_DIFF_ETCD_SEEDS=300
 END
   for name in payments conformance python-git-install engines java-backends etcd-suites consul-suites \
     zookeeper-suites zookeeper-kafka monitoring kubernetes cron crowds actix spring overload \
-    python-matrix http-clients http-suites portable macos-check dist-test zookeeper-handover site; do
+    python-matrix http-clients http-suites portable macos-check dist-test zookeeper-handover site \
+    job-model; do
     echo "$name 120 $name"
   done
   for name in fuzz/fuzz_targets/*.rs; do
