@@ -97,7 +97,11 @@ impl Timeline<'_> {
     pub(super) fn current_problems(&self) -> Vec<Problem> {
         let view = self.job.view;
         let failed = self.failure().map(|(run, _)| run);
-        let absent = || RunId::At(self.last_absent_time().unwrap_or_else(|| view.next_due()));
+        let absent = || {
+            let is_unknown = |at: &Stamp| self.state_of(*at) == TimeState::Unknown;
+            let unknown = || self.latest.iter().copied().rfind(is_unknown);
+            RunId::At(self.last_absent_time().or_else(unknown).unwrap_or_else(|| view.next_due()))
+        };
         let mut problems = Vec::from_iter(self.future_run().map(Problem::Future));
 
         if self.is_in_doubt() {
@@ -117,6 +121,8 @@ impl Timeline<'_> {
         let next = self.stored_times()?.next;
         let is_absent = |at: &Stamp| match self.state_of(*at) {
             TimeState::Missed => true,
+            // Once the restore is trusted, the time's call runs normally.
+            TimeState::Unknown if Some(*at) == self.due && !self.is_in_doubt() => false,
             // A later catch-up run has moved the time to the backlog, unless it had completed.
             TimeState::Unknown => self.recorded_times().all(|recorded| recorded < *at),
             _ => false,

@@ -35,8 +35,9 @@ impl Timeline<'_> {
             RunId::At(at) if run != view.latest_run(history) => match self.state_of(at) {
                 // A skipped time needs no run, but an operator may want one.
                 TimeState::Skipped if at >= self.unsettled_since() => Repair::Other(at),
-                state if state.is_resolved() => Repair::Resolved,
                 TimeState::Running => Repair::InProgress,
+                TimeState::Unknown if self.is_acknowledged(at) => Repair::Resolved,
+                _ if self.is_repaired(at) => Repair::Resolved,
                 _ => Repair::Other(at),
             },
             _ => match view.status {
@@ -47,6 +48,10 @@ impl Timeline<'_> {
                 }
             },
         }
+    }
+
+    fn is_acknowledged(&self, at: Stamp) -> bool {
+        self.backlog().is_some_and(|it| at <= it.acknowledged && it.find(at).is_none())
     }
 
     /// Returns the run whose last attempt has this fencing token.

@@ -17,9 +17,8 @@ impl RestoreGap {
             Status::Interrupted => true,
         };
         // A retry of the backup's run says nothing about the scheduled times after it.
-        let hides_later_time = view.calendar.is_some()
-            && view.status == Status::Done
-            && next_ms.is_some_and(|it| it <= self.until.0);
+        let hides_later_time =
+            view.calendar.is_some() && next_ms.is_some_and(|it| it <= self.until.0);
         hides_later_time || (could_run && view.begun <= self.until.max(self.since))
     }
 

@@ -131,13 +131,9 @@ impl Timeline<'_> {
             return self.latest.clone();
         };
 
-        // The times before a change of the schedule were never due.
-        let known_since = self.known_since();
-        let was_changed = self.recorded_times().any(|at| times.last(at, at, 1).is_empty());
-        let recorded = self.recorded_times().filter(|_| !was_changed);
+        // The record cannot show whether the schedule applied before any of these moments.
         let unrepaired = self.ranges().filter(|it| it.is_retriable).map(|it| it.first);
-
-        let oldest = recorded.chain(unrepaired).fold(known_since.min(stored.next), Stamp::min);
+        let oldest = unrepaired.fold(self.known_since().min(stored.next), Stamp::min);
         times.last(oldest, self.job.now, count)
     }
 

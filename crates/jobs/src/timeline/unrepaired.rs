@@ -105,6 +105,12 @@ impl Timeline<'_> {
             return self.job.times.is_some() && !self.is_repaired(at);
         }
 
+        // The attempt belongs to an earlier schedule, whose range reports it.
+        let has_attempt = self.attempts_for(at).next().is_some();
+        if has_attempt && self.backlog().is_some_and(|backlog| backlog.covers(at)) {
+            return false;
+        }
+
         let is_known = self.job.history.start.is_none_or(|start| start <= at);
         if !is_known || at <= self.acknowledged() || at <= self.superseded_until() {
             return false;

@@ -195,7 +195,7 @@ impl Job {
         let slot = self.slots[&at];
         match self.trusted_state_of(at) {
             State::Due => true,
-            State::Skipped => !slot.is_acknowledged && !slot.is_superseded,
+            State::Skipped => !slot.is_acknowledged && !slot.is_superseded && !slot.is_lost,
             _ => self.needs_repair(at),
         }
     }
@@ -304,7 +304,10 @@ impl Job {
             |at: &Time| matches!(self.trusted_state_of(*at), State::Due | State::Missed);
         let absent: Vec<_> = self.pending_times().filter(is_absent).collect();
         let recent = schedule.time_of(self.now);
-        let is_replacement = absent.first().is_some_and(|at| recent >= self.handled.midpoint(*at));
+        let is_replacement = absent.first().is_some_and(|&at| {
+            let is_next = at == self.next_run();
+            recent >= at.midpoint(if is_next { at - self.schedule.period } else { self.handled })
+        });
 
         // A time that is not late yet ends with its schedule, and so does a replaced one.
         for &at in &absent {

@@ -270,8 +270,7 @@ impl<'a> Views<'a> {
 /// or need a repair.
 fn is_listed(job: &Job, at: Time, is_foreign: bool) -> bool {
     let slot = job.slots[&at];
-    let was_changed = job.history.iter().any(|ran| job.schedule.time_of(*ran) != *ran);
-    let is_hidden = was_changed && slot.is_lost && at <= job.handled && !job.needs_repair(at);
+    let is_hidden = slot.is_lost && at <= job.handled && !job.needs_repair(at);
 
     !job.is_forgotten(at) && (!(is_foreign || is_hidden) || slot.outcome.is_some())
 }
