@@ -165,12 +165,9 @@ impl Backlog {
             return;
         }
 
-        // Of the later times, the store knows only that they are not after `now`. If the range
-        // reached `due`, marking the range would mark that time too.
-        let before_due = Stamp(due.0.saturating_sub(1_000));
+        // Of the later times, the store knows only that they are not after `now`.
         let last = if now < pending.after_next { pending.next } else { now };
-        let ends_before_due = is_steady && (pending.next..last).contains(&before_due);
-        self.insert_missed(stored, if ends_before_due { before_due } else { last }, false);
+        self.insert_missed(stored, last, false);
     }
 }
 

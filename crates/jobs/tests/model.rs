@@ -665,7 +665,7 @@ fn interval_that_was_overdue_is_overdue_again_after_a_pause() {
 #[test]
 fn new_schedule_replaces_only_a_missed_time_that_is_near() {
     // The job has missed one time, or two. The new schedule's first time has just passed.
-    for (due, last_missed) in [(70, None), (110, Some(HOUR)), (130, Some(130 * MINUTE - 1_000))] {
+    for (due, last_missed) in [(70, None), (110, Some(HOUR)), (130, Some(131 * MINUTE))] {
         let mut key = completed_job(0);
         key.now = START + due * MINUTE;
         key.schedule.offset = key.now % HOUR;

@@ -191,7 +191,10 @@ impl JobHealth {
                 let unrepaired =
                     self.timeline(|it| it.unrepaired(Stamp(self.since_ms), TIMES_SHOWN + 1));
                 runs.extend(unrepaired.times.iter().map(|(at, _)| RunId::At(at.0)));
-                let why = self.unrepaired(&unrepaired, *last_ms);
+                let mut why = self.unrepaired(&unrepaired, *last_ms);
+                why.extend(self.run_inside_old_range().map(|at_ms| {
+                    format!("First repair {}, which --until would also mark.", time(at_ms))
+                }));
                 ("earlier runs were never completed", why, self.unrepaired_advice())
             }
         };
@@ -223,6 +226,18 @@ impl JobHealth {
             _ => return None,
         };
         Some(format!("The latest time without a run is {}.", time(at_ms)))
+    }
+
+    /// Returns the time of a current problem that precedes the end of an earlier schedule's range.
+    fn run_inside_old_range(&self) -> Option<u64> {
+        let old = self.job.backlog.ranges.iter().filter(|range| !range.is_retriable);
+        let end_ms = old.map(|range| range.last_stamp_ms).max()?;
+        self.problems.iter().find_map(|problem| match *problem {
+            JobProblem::Interrupted(RunId::At(at_ms))
+            | JobProblem::Unknown(RunId::At(at_ms))
+            | JobProblem::Overdue(Some(RunId::At(at_ms))) => (at_ms <= end_ms).then_some(at_ms),
+            _ => None,
+        })
     }
 
     /// Names a forced run that may have done the work of the run that `problem` concerns.
@@ -293,7 +308,9 @@ impl JobHealth {
             }
             commands.push(self.command(&["once", "mark-completed"], &option));
         }
-        if let JobProblem::Unrepaired(last_ms) = problem {
+        if let JobProblem::Unrepaired(last_ms) = problem
+            && self.run_inside_old_range().is_none()
+        {
             let until = ["--until".to_owned(), time(last_ms.next_multiple_of(1_000))];
             commands.push(self.command(&["once", "mark-completed"], &until));
         }

@@ -343,3 +343,17 @@ fn mark_that_would_leave_the_named_time_unmarked_fails() {
     assert!(paste(&site, "08 09:00", until).stdout.contains("nothing to mark"));
     assert_eq!(site.times("08 09:00"), "completed marked");
 }
+
+#[test]
+fn advice_for_an_earlier_schedule_does_not_mark_the_new_time() {
+    let site = Site::new("0 3 * * *");
+    site.succeed(&["05 03:00"]);
+    let run = |line| paste(&site, "08 12:00", line);
+    let set = ["once", "set-schedule", "job", "--schedule", "0 5 * * *", "--tz", "Europe/Berlin"];
+    site.run("08 12:00", &set).assert(0, &[]);
+
+    assert!(!run("once check job").stdout.contains("job --until"));
+    run("once retry job -- CMD").assert(0, &["for 2036-01-08 05:00 CET"]);
+    paste(&site, "08 12:01", &suggestion(&site, "08 12:00", "mark-completed")).assert(0, &[]);
+    assert_eq!(site.check("08 12:01"), Value::Null);
+}

@@ -121,8 +121,7 @@ impl Timeline<'_> {
         let next = self.stored_times()?.next;
         let is_absent = |at: &Stamp| match self.state_of(*at) {
             TimeState::Missed => true,
-            // Once the restore is trusted, the time's call runs normally.
-            TimeState::Unknown if Some(*at) == self.due && !self.is_in_doubt() => false,
+            TimeState::Unknown if Some(*at) == self.awaited_time() => false,
             // A later catch-up run has moved the time to the backlog, unless it had completed.
             TimeState::Unknown => self.recorded_times().all(|recorded| recorded < *at),
             _ => false,

@@ -91,6 +91,17 @@ impl Timeline<'_> {
         }
     }
 
+    /// Returns the scheduled time that has passed, but whose call is not late yet and would run.
+    #[must_use]
+    pub fn awaited_time(&self) -> Option<Stamp> {
+        self.due.filter(|at| match self.state_of(*at) {
+            TimeState::Due => true,
+            // Once a restore is trusted, the times that it has lost run normally.
+            TimeState::Unknown => self.job.restore.is_none() && self.attempts_for(*at).count() == 0,
+            _ => false,
+        })
+    }
+
     /// Returns the last `count` times of a recurring job, oldest first.
     #[must_use]
     pub fn recent(&self, count: usize) -> Vec<Entry> {

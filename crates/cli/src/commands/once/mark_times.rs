@@ -5,7 +5,6 @@ use std::time::Duration;
 use lockkeeper::views::{Backlog, Once};
 use lockkeeper::{Client, Error, Mark, RefusedCode};
 use lockkeeper_api::jobs::{JobHealth, RunId, stored_schedule};
-use lockkeeper_types::once::timeline::TimeState;
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -78,7 +77,8 @@ pub(super) async fn until(
     }
 
     let mut which = format!("all failed and missed times up to {}", rfc3339(until_ms));
-    if let Some(due_ms) = due_time(&health).filter(|due_ms| *due_ms <= until_ms) {
+    let due_ms = health.timeline(|timeline| timeline.awaited_time()).map(|due| due.0);
+    if let Some(due_ms) = due_ms.filter(|due_ms| *due_ms <= until_ms) {
         let due = rfc3339(due_ms);
         if due_ms == until_ms || health.problems.is_empty() {
             let what = format!("nothing was changed: {due} is still due, so its call may yet run");
@@ -97,12 +97,6 @@ pub(super) async fn until(
     let admin = client.admin();
     let request = admin.mark_completed(name, mark, 0, as_output(&result.unwrap_or_default()));
     confirm_and_send(global, &client, job, &which, request, bulk).await
-}
-
-/// Returns the scheduled time that has passed, but whose run is not late yet.
-fn due_time(health: &JobHealth) -> Option<u64> {
-    let latest = health.timeline(|timeline| timeline.recent(1)).pop()?;
-    (latest.state == TimeState::Due).then_some(latest.at.0)
 }
 
 async fn confirm_and_send(

@@ -97,6 +97,8 @@ pub(super) struct Job {
     pub(super) history: Vec<Time>,
     /// The time of a restore, until `once trust`.
     pub(super) doubt_until: Option<Time>,
+    /// The time of the latest restore, or 0.
+    pub(super) restored_at: Time,
 }
 
 impl Job {

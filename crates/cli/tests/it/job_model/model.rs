@@ -64,6 +64,7 @@ impl Model {
             pauses: Vec::new(),
             history: Vec::new(),
             doubt_until: None,
+            restored_at: 0,
         };
         job.adopt(schedule, false);
         Self { job, backup: None, is_server, ledger: Vec::new(), outcomes: Vec::new() }
@@ -147,6 +148,7 @@ impl Model {
 
         if self.is_server {
             job.doubt_until = Some(job.now);
+            job.restored_at = job.now;
             for slot in job.slots.values_mut() {
                 slot.is_lost = !matches!(slot.outcome, Some(State::Completed | State::Marked));
             }
@@ -281,7 +283,7 @@ impl Job {
         let last = self.pending_times().rfind(|at| *at <= until);
         let missing = last.filter(|at| covered.contains(at) && !self.is_paused(*at));
         for at in failed.into_iter().chain(missing) {
-            if self.is_repairable(at) {
+            if self.is_repairable(at) || self.slots[&at].is_superseded {
                 self.mark(at);
             }
         }
@@ -304,17 +306,23 @@ impl Job {
             |at: &Time| matches!(self.trusted_state_of(*at), State::Due | State::Missed);
         let absent: Vec<_> = self.pending_times().filter(is_absent).collect();
         let recent = schedule.time_of(self.now);
-        let is_replacement = absent.first().is_some_and(|&at| {
-            let is_next = at == self.next_run();
-            recent >= at.midpoint(if is_next { at - self.schedule.period } else { self.handled })
-        });
+        let (next, period) = (self.next_run(), self.schedule.period);
+        let follows_skip = next > self.handled + period;
+        let before = self.latest.filter(|_| !follows_skip).unwrap_or(next - period);
+        let is_replacement = next <= self.now && recent >= before.midpoint(next);
+        let has_several = next + period <= self.now;
 
         // A time that is not late yet ends with its schedule, and so does a replaced one.
         for &at in &absent {
-            let is_replaced = is_replacement && recent <= at + self.schedule.period / 2;
-            if self.state_of(at) == State::Due || (is_replaced && absent.len() == 1) {
+            let is_replaced = is_replacement && recent <= at + period / 2 && !has_several;
+            if self.state_of(at) == State::Due || is_replaced {
                 self.slots.remove(&at);
             }
+        }
+
+        // After several times without a run, the unrepaired period lasts until the change.
+        if has_several && !self.is_paused(self.present_time()) && !self.is_paused(self.now) {
+            self.slots.entry(self.now).or_default();
         }
         self.slots.values_mut().for_each(|slot| slot.is_foreign = true);
         self.adopt(schedule, is_replacement);
@@ -331,7 +339,7 @@ impl Job {
             self.handled -= schedule.period;
             let slot = self.slots.entry(recent).or_default();
             slot.is_foreign = false;
-            slot.is_lost |= self.doubt_until.is_some_and(|until| recent <= until);
+            slot.is_lost |= recent <= self.restored_at;
         }
     }
 }
