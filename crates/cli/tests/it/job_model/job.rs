@@ -42,6 +42,8 @@ pub(super) struct Slot {
     pub(super) is_lost: bool,
     /// Whether it belongs to an earlier schedule.
     pub(super) is_foreign: bool,
+    /// Whether it is no scheduled time, but the end of an earlier schedule's unrepaired period.
+    pub(super) ends_schedule: bool,
 }
 
 /// An attempt in progress.
@@ -99,6 +101,8 @@ pub(super) struct Job {
     pub(super) doubt_until: Option<Time>,
     /// The time of the latest restore, or 0.
     pub(super) restored_at: Time,
+    /// The latest time that `--until` has named, or 0.
+    pub(super) marked_until: Time,
 }
 
 impl Job {
@@ -131,7 +135,7 @@ impl Job {
         match slot.outcome {
             _ if self.running.is_some_and(|attempt| attempt.at == at) => State::Running,
             Some(state @ (State::Completed | State::Marked)) => state,
-            None if self.is_paused(at) => State::Skipped,
+            None if self.is_paused(at) && !slot.ends_schedule => State::Skipped,
             outcome if slot.is_superseded => outcome.unwrap_or(State::Superseded),
             _ if slot.is_acknowledged => State::Marked,
             Some(state) => state,

@@ -65,6 +65,7 @@ impl Model {
             history: Vec::new(),
             doubt_until: None,
             restored_at: 0,
+            marked_until: 0,
         };
         job.adopt(schedule, false);
         Self { job, backup: None, is_server, ledger: Vec::new(), outcomes: Vec::new() }
@@ -230,9 +231,9 @@ impl Job {
         }
 
         let earlier = self.slots.iter_mut().filter(|(time, slot)| **time < at || slot.is_foreign);
-        for (_, slot) in earlier {
+        for (time, slot) in earlier {
             slot.is_superseded |= state == State::Completed;
-            slot.is_acknowledged |= state == State::Marked && is_regular;
+            slot.is_acknowledged |= state == State::Marked && is_regular && *time < at;
         }
     }
 
@@ -288,6 +289,7 @@ impl Job {
             }
         }
 
+        self.marked_until = self.marked_until.max(until.min(due.map_or(until, |due| due - 1)));
         for at in covered {
             self.slots.get_mut(&at).unwrap().is_acknowledged = true;
         }
@@ -322,7 +324,7 @@ impl Job {
 
         // After several times without a run, the unrepaired period lasts until the change.
         if has_several && !self.is_paused(self.present_time()) && !self.is_paused(self.now) {
-            self.slots.entry(self.now).or_default();
+            self.slots.entry(self.now).or_default().ends_schedule = true;
         }
         self.slots.values_mut().for_each(|slot| slot.is_foreign = true);
         self.adopt(schedule, is_replacement);
@@ -340,6 +342,7 @@ impl Job {
             let slot = self.slots.entry(recent).or_default();
             slot.is_foreign = false;
             slot.is_lost |= recent <= self.restored_at;
+            slot.is_acknowledged |= recent <= self.marked_until;
         }
     }
 }
