@@ -141,8 +141,9 @@ impl Timeline<'_> {
     fn is_followed_by_self_repair(&self, range: &TimeRange) -> bool {
         let is_regular = |run: &&PastRun| run.scheduled.is_some() && !run.is_extra;
         let mut runs = self.job.history.runs.iter().filter(is_regular);
-        self.is_self_repairing()
-            && runs.any(|run| matches!(run.outcome, RunOutcome::Done(at) if at >= range.first))
+        let is_later =
+            |run: &PastRun| matches!(run.outcome, RunOutcome::Done(at) if at >= range.first);
+        range.last <= self.superseded_until() || (self.is_self_repairing() && runs.any(is_later))
     }
 
     fn summary(&self) -> Option<Summary> {

@@ -284,7 +284,8 @@ impl Job {
         let last = self.pending_times().rfind(|at| *at <= until);
         let missing = last.filter(|at| covered.contains(at) && !self.is_paused(*at));
         for at in failed.into_iter().chain(missing) {
-            if self.is_repairable(at) || self.slots[&at].is_superseded {
+            let is_pending = self.slots[&at].outcome.is_none() && self.is_regular(at);
+            if self.is_repairable(at) || self.slots[&at].is_superseded || is_pending {
                 self.mark(at);
             }
         }
