@@ -347,7 +347,6 @@ pub(crate) struct EntrySpec {
     pub(crate) mode: Mode,
     pub(crate) metadata: EntryMetadata,
     /// Whether the lock has probably never been used, like that of a new one-time key.
-    #[cfg_attr(not(feature = "zookeeper"), expect(dead_code, reason = "only ZooKeeper reads it"))]
     pub(crate) is_first_use: bool,
 }
 
