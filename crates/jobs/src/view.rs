@@ -27,7 +27,7 @@ pub struct View {
     pub name: Arc<str>,
     /// The status of the latest run.
     pub status: Status,
-    /// The [time that the latest run counts for](Run::asked).
+    /// The [time that the latest run counts for](crate::Run::asked).
     pub asked: Stamp,
     /// The start time of the latest attempt.
     pub begun: Stamp,
