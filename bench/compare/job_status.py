@@ -67,10 +67,12 @@ class Site(Lockkeeper):
         (server / "clear_refs").write_text("5")
         seconds, client_kib = -cpu_seconds(), 0
         for _ in range(REPETITIONS):
-            client = subprocess.Popen([*self.wrapper, *command], stdout=subprocess.DEVNULL)
+            client = subprocess.Popen(
+                [*self.wrapper, *command], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+            )
             _, status, usage = os.wait4(client.pid, 0)
-            if os.waitstatus_to_exitcode(status) not in (0, 65):
-                raise BenchError(f"{' '.join(command)} failed")
+            if (code := os.waitstatus_to_exitcode(status)) not in (0, 65):
+                raise BenchError(f"{' '.join(command)} failed with exit code {code}")
             seconds += usage.ru_utime + usage.ru_stime
             client_kib = max(client_kib, usage.ru_maxrss)
 
