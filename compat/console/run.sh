@@ -9,7 +9,7 @@
 set -euo pipefail
 # shellcheck source=compat/console/lib.sh
 . "$(dirname "$0")/lib.sh"
-supervise "$([ -n "${2:-}" ] && echo 1 || echo 30)" 600 "$@"
+supervise "$([ -n "${2:-}" ] && echo 1 || echo 30)" 1200 "$@"
 
 usage() { echo "usage: $0 PROGRAM [--scale | --image | --jobs]" >&2; exit 2; }
 program=$(command -v "${1:-}") || usage

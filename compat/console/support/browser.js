@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { after } from "node:test";
 import { chromium } from "playwright-core";
+import { PATIENCE_MS } from "./wait.js";
 
 export const PHONE = { viewport: { width: 360, height: 740 }, colorScheme: "dark" };
 export const DESKTOP = { viewport: { width: 1280, height: 800 }, colorScheme: "light" };
@@ -20,7 +21,7 @@ const incidents = new WeakMap();
 export async function newPage(t, baseURL, options = DESKTOP) {
   const context = await browser.newContext({ baseURL, ignoreHTTPSErrors: true, ...options });
   t.after(() => context.close());
-  context.setDefaultTimeout(15_000);
+  context.setDefaultTimeout(PATIENCE_MS);
   const page = await context.newPage();
   const seen = [];
   incidents.set(page, seen);

@@ -4,7 +4,7 @@ import { once } from "node:events";
 import { mkdir, mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { promisify } from "node:util";
-import { waitFor } from "./wait.js";
+import { PATIENCE_MS, waitFor } from "./wait.js";
 
 export class Server {
   #children = [];
@@ -59,7 +59,7 @@ export class Server {
 
   /** Runs a program to its end, and returns its output. */
   async execute([program, ...words], env = {}) {
-    const options = { cwd: this.directory, env: { ...this.env, ...env }, timeout: 20_000 };
+    const options = { cwd: this.directory, env: { ...this.env, ...env }, timeout: PATIENCE_MS };
     return (await promisify(execFile)(program, words, options)).stdout;
   }
 

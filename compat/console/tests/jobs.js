@@ -59,7 +59,9 @@ const SUMMARIES = {
 
 test("several days of runs", async (t) => {
   const clock = await fakeClock();
-  const cluster = await Cluster.start(t, 1, clock.env);
+  // The catch-up run lasts as long as this test.
+  const env = { ...clock.env, LOCKKEEPER_LONG_HOLDS_EXPECTED: "retried" };
+  const cluster = await Cluster.start(t, 1, env);
   await runNights(cluster, clock);
   const page = await signedIn(t, cluster, "jobs", { timezoneId: "Asia/Tokyo" });
   const card = (key) => page.locator(".job", { has: page.getByRole("link", { name: key }) });
