@@ -261,6 +261,20 @@ impl Record {
         backlog.find(own.at).copied()
     }
 
+    /// Notes that `own.next` is the first time that may need a run, if a pause has skipped all
+    /// times since the latest run up to `own.at`. Only the job's client may know that time.
+    pub(crate) fn note_skipped(&mut self, own: &ScheduledTimes, now: Stamp) {
+        let stored = self.calendar().map(|calendar| calendar.times);
+        let Some((stored, Repairs { backlog, .. })) = stored.zip(self.repairs.as_mut()) else {
+            return;
+        };
+
+        let first = backlog.unexamined_since(&stored);
+        if (first..self.pauses.end_from(first)).contains(&own.at) && own.at <= now {
+            backlog.examined_until = own.next;
+        }
+    }
+
     /// Gives the time of a catch-up run a range of its own, which its completion removes.
     pub(crate) fn note_catch_up(&mut self, own: &ScheduledTimes) {
         let backlog = &mut self.repairs_mut().backlog;

@@ -98,8 +98,9 @@ impl Record {
         let history = &mut self.history;
         let is_same = |past: &mut PastRun| (past.token, past.is_extra) == (run.token, run.is_extra);
         let mut dropped: Vec<_> = history.extract_if(.., is_same).collect();
-        // One hold can make several extra runs, but only the last is listed.
-        dropped.retain(|past| past.is_extra);
+        // One hold can make several runs, but only the last is listed.
+        let is_earlier = |past: &PastRun| rules >= Rules::Steady && past.scheduled < run.scheduled;
+        dropped.retain(|past| past.is_extra || is_earlier(past));
         history.insert(history.partition_point(|past| past.token <= run.token), run);
         if history.len() > HISTORY_MAX {
             // The last attempt may still be running.
@@ -131,6 +132,14 @@ impl Record {
             (Some(failure), _) => RunOutcome::Failed(failure.code),
         };
         Some(PastRun::new(&open.run, token, outcome))
+    }
+
+    /// Returns the attempt that has ended under the fencing token of an unfinished one. The history
+    /// has one entry for both, so only a query lists them separately.
+    pub(crate) fn preceding_attempt_of_hold(&self) -> Option<PastRun> {
+        let latest = self.latest_attempt().filter(|run| run.outcome == RunOutcome::Unknown)?;
+        let own = self.history.iter().find(|run| run.token == latest.token && !run.is_extra);
+        own.filter(|run| run.outcome != RunOutcome::Unknown).cloned()
     }
 
     /// Notes when the latest attempt failed.
@@ -165,7 +174,8 @@ impl Record {
                 Some(RunOutcome::FailedAt(code, _)) => RunOutcome::MarkedFailure(code, done.at),
                 _ => RunOutcome::Marked(done.at),
             };
-            self.add_to_history(PastRun::new(&done.run, done.token, outcome), Rules::Repairs);
+            let marked = PastRun::new(&done.run, done.token, outcome);
+            self.add_to_history(marked, rules.max(Rules::Repairs));
         }
     }
 

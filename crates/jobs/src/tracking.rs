@@ -182,6 +182,8 @@ impl Record {
         } else if is_change {
             let registration = (Run { calendar: None, ..run }, calendar);
             self.tracking.get_or_insert_default().registration = Some(registration);
+        } else {
+            self.note_skipped(&calendar.times, call.begin.schedule.now);
         }
         Ok(Decision::changed(Begun::Done))
     }
@@ -201,7 +203,10 @@ impl Record {
         let at = run.asked;
         self.check_schedule(calendar, options.check)?;
         let attempts = self.attempts_for(at);
-        if attempts.iter().any(|run| run.outcome.is_completed(store.rules)) {
+        // The latest run's hold may have made this one too, which `attempts` then omits.
+        let is_listed = |run: &&PastRun| store.rules >= Rules::Steady && run.scheduled == Some(at);
+        let listed = self.history.iter().filter(is_listed);
+        if attempts.iter().chain(listed).any(|run| run.outcome.is_completed(store.rules)) {
             return Err(Error::TimeCompleted);
         }
         // A skipped time never gets a regular run, which would be taken for an ignored pause.

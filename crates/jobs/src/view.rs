@@ -116,7 +116,12 @@ impl Record {
     /// Returns the record's history. `is_held` tells whether a fencing token still holds the lock.
     #[must_use]
     pub fn into_history(mut self, rules: Rules, is_held: impl Fn(Token) -> bool) -> History {
+        let preceding = self.preceding_attempt_of_hold();
         self.archive_latest(rules);
+        if let Some(run) = preceding {
+            self.history.insert(self.history.partition_point(|it| it.token < run.token), run);
+        }
+
         let tracking = self.tracking.as_ref().filter(|_| self.calendar().is_some());
         let start = tracking.map(|tracking| tracking.known_since);
         for run in &mut self.history {

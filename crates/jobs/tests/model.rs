@@ -97,6 +97,8 @@ struct Key {
     /// The fencing token of the latest call.
     token: u64,
     is_held: bool,
+    /// Whether only the job's own client can evaluate the schedule.
+    is_opaque: bool,
 }
 
 impl Key {
@@ -195,7 +197,7 @@ impl Key {
         read(&Timeline::new(Job {
             view: &view,
             history: &self.record.clone().into_history(RULES, |token| Some(token) == held),
-            times: view.calendar.is_some().then_some(&self.schedule),
+            times: (view.calendar.is_some() && !self.is_opaque).then_some(&self.schedule),
             restore,
             now: Stamp(self.now),
             expects_long_runs: true,
@@ -612,6 +614,93 @@ fn completed_job(every_ms: u64) -> Key {
     assert_eq!(started, Ok(true));
     key.end(TimeState::Completed);
     key
+}
+
+#[test]
+fn retry_under_the_same_hold_does_not_hide_the_failure() {
+    for every_ms in [None, Some(0), Some(HOUR)] {
+        let mut key = Key::new();
+        let begin = |key: &mut Key| match every_ms {
+            None => key.begin_regular(false),
+            Some(every_ms) => key.begin(None, every_ms),
+        };
+        assert_eq!(begin(&mut key), Ok(true));
+        key.end(TimeState::Failed);
+        let failure = key.problems();
+        assert!(matches!(failure[..], [Problem::Interrupted(_)]));
+
+        key.token -= 1;
+        assert_eq!(begin(&mut key), Ok(true));
+        assert_eq!(key.problems(), failure);
+
+        key.end(TimeState::Completed);
+        assert_eq!(key.problems(), []);
+    }
+}
+
+#[test]
+fn time_that_a_hold_has_completed_is_not_missed_after_its_next_run() {
+    for outcome in OUTCOMES {
+        let mut key = completed_job(0);
+        key.token -= 1;
+        key.now += HOUR;
+        assert_eq!(key.begin_regular(false), Ok(true));
+        assert_eq!(key.problems(), []);
+        key.end(outcome);
+
+        let state = key.read(None, |timeline| timeline.state_of(Stamp(START)));
+        assert!(matches!(state, TimeState::Completed | TimeState::Unknown), "{state:?}");
+        let kind = RunKind::CatchUp(key.schedule.calendar(START), ScheduleCheck::Same);
+        assert_ne!(key.begin(Some(&kind), 0), Ok(true), "{outcome:?}");
+    }
+}
+
+#[test]
+fn old_range_is_not_offered_for_a_mark_until_the_new_time_inside_it_has_completed() {
+    let mut key = completed_job(0);
+    let first = START + 5 * HOUR + 20 * MINUTE;
+    key.now = first + MINUTE;
+    key.schedule.offset = 20 * MINUTE;
+    let calendar = key.schedule.calendar(first - HOUR);
+    let kind = RunKind::SetSchedule { calendar, check: ScheduleCheck::Replace, start_delay_ms: 0 };
+    assert_eq!(key.begin(Some(&kind), 0), Ok(false));
+    let covered = |key: &Key| key.read(None, |timeline| timeline.time_inside_old_range());
+
+    assert_eq!(covered(&key), Some(Stamp(first)), "due");
+    key.now += TOLERANCE;
+    assert_eq!(covered(&key), Some(Stamp(first)), "overdue");
+    assert_eq!(key.begin_regular(false), Ok(true));
+    assert_eq!(covered(&key), Some(Stamp(first)), "running");
+    key.end(TimeState::Failed);
+    assert_eq!(covered(&key), Some(Stamp(first)), "failed");
+
+    assert_eq!(key.begin_regular(false), Ok(true));
+    key.end(TimeState::Completed);
+    assert_eq!(covered(&key), None);
+}
+
+#[test]
+fn skipped_call_tells_the_next_time_of_a_schedule_that_only_its_client_evaluates() {
+    // The hourly job rests from its third time until its 60th.
+    let (last, next) = (START + 2 * HOUR, START + 60 * HOUR);
+    let mut calendar = Calendar::clone(&Hourly::default().calendar(last));
+    (calendar.times.next, calendar.times.after_next) = (Stamp(next), Stamp(next + HOUR));
+    let (calendar, check) = (Arc::new(calendar), ScheduleCheck::Same);
+    let report = RunKind::SetSchedule { calendar, check, start_delay_ms: 0 };
+
+    for (from, is_missed) in [(START + MINUTE, false), (START + 90 * MINUTE, true)] {
+        let mut key = Key { is_opaque: true, ..completed_job(0) };
+        key.pause(Some((from, START + 10 * HOUR)), false).unwrap();
+        key.now = last;
+        assert_eq!(key.begin(Some(&report), 0), Ok(false));
+
+        key.now = next + TOLERANCE;
+        assert_eq!(key.problems().is_empty(), !is_missed);
+        key.now += 1;
+        let first_absent = Stamp(if is_missed { START + HOUR } else { next });
+        assert_eq!(key.problems(), [Problem::Overdue(Some(RunId::At(first_absent)))]);
+        assert_eq!(key.read(None, |timeline| timeline.next_run()), first_absent);
+    }
 }
 
 #[test]

@@ -102,8 +102,10 @@ impl JobProblem {
 /// A job's record with its problems. It lists no times until they are rendered.
 #[derive(Clone, Debug)]
 pub struct JobHealth {
-    /// The record, in which `is_overdue` is the timeline's result.
+    /// The record.
     pub job: Once,
+    /// Whether a run after the latest one is late, has not started, and is not marked.
+    pub is_overdue: bool,
     /// The problems, with the current ones first.
     pub problems: Vec<JobProblem>,
     /// The period in which a restore may have lost a later state of this job.
@@ -136,7 +138,7 @@ impl JobHealth {
     /// Finds the problems of a job. The record must have its history, unless it is a one-time key
     /// that is not running.
     #[must_use]
-    pub fn of(mut job: Once, restore: Option<RestorePeriod>, now_ms: u64) -> Self {
+    pub fn of(job: Once, restore: Option<RestorePeriod>, now_ms: u64) -> Self {
         let now = Stamp(now_ms);
         let read = |timeline: &Timeline<'_>| Findings {
             problems: timeline.problems(),
@@ -149,9 +151,9 @@ impl JobHealth {
         let found = with_timeline(&job, restore.map(Into::into), now, read);
         let paused_until = found.is_paused.then(|| timeline::view(&job).pauses.end_from(now));
 
-        job.is_overdue = found.is_overdue;
         Self {
             job,
+            is_overdue: found.is_overdue,
             problems: found.problems.into_iter().map(Into::into).collect(),
             restore: restore.filter(|_| found.is_in_doubt),
             failed_token: found.failed_token.map(|token| token.0),

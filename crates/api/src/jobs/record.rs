@@ -238,7 +238,7 @@ impl Once {
         Self {
             key: once.name.clone(),
             state: once.state.into(),
-            is_overdue: once.is_overdue,
+            is_overdue: health.is_overdue,
             is_paused: health.paused_until_ms.is_some(),
             asked: rfc3339(once.asked_stamp_ms),
             begun: rfc3339(once.begun_stamp_ms),

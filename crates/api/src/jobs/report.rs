@@ -134,7 +134,7 @@ impl JobHealth {
             JobProblem::Unknown(_) if self.job.state == OnceState::Interrupted => {
                 Cause::Interrupted
             }
-            JobProblem::Unknown(_) if self.job.is_overdue => Cause::Overdue,
+            JobProblem::Unknown(_) if self.is_overdue => Cause::Overdue,
             // After a restore, calls treat the next run as interrupted.
             JobProblem::Unknown(_) | JobProblem::Interrupted(_) => Cause::Interrupted,
             JobProblem::Overdue(_) | JobProblem::Future(_) => Cause::Overdue,
@@ -149,7 +149,7 @@ impl JobHealth {
     pub fn describe(&self, problem: &JobProblem) -> Problem {
         let (job, started) = (&self.job, self.last_start());
         let (due, is_running) = (time(self.next_run_ms), job.state == OnceState::Running);
-        let mut runs = Vec::new();
+        let (mut runs, mut until_ms) = (Vec::new(), None);
         let (title, mut why, advice) = match problem {
             JobProblem::Future(at_ms) => (
                 "the job cannot run, because its last run is in the future",
@@ -188,12 +188,15 @@ impl JobHealth {
                 PAUSE_IGNORED,
             ),
             JobProblem::Unrepaired(last_ms) => {
-                let unrepaired =
-                    self.timeline(|it| it.unrepaired(Stamp(self.since_ms), TIMES_SHOWN + 1));
+                let (unrepaired, covered) = self.timeline(|it| {
+                    let unrepaired = it.unrepaired(Stamp(self.since_ms), TIMES_SHOWN + 1);
+                    (unrepaired, it.time_inside_old_range())
+                });
+                until_ms = covered.is_none().then_some(*last_ms);
                 runs.extend(unrepaired.times.iter().map(|(at, _)| RunId::At(at.0)));
                 let mut why = self.unrepaired(&unrepaired, *last_ms);
-                why.extend(self.run_inside_old_range().map(|at_ms| {
-                    format!("First repair {}, which --until would also mark.", time(at_ms))
+                why.extend(covered.map(|Stamp(at_ms)| {
+                    format!("First complete {}, which --until would also mark.", time(at_ms))
                 }));
                 ("earlier runs were never completed", why, self.unrepaired_advice())
             }
@@ -208,7 +211,7 @@ impl JobHealth {
             why,
             advice: advice.to_owned(),
             command: self.command(&["once", "show"], &[]),
-            repairs: self.repairs(problem, runs),
+            repairs: self.repairs(problem, runs, until_ms),
             ..Problem::default()
         }
     }
@@ -226,18 +229,6 @@ impl JobHealth {
             _ => return None,
         };
         Some(format!("The latest time without a run is {}.", time(at_ms)))
-    }
-
-    /// Returns the time of a current problem that precedes the end of an earlier schedule's range.
-    fn run_inside_old_range(&self) -> Option<u64> {
-        let old = self.job.backlog.ranges.iter().filter(|range| !range.is_retriable);
-        let end_ms = old.map(|range| range.last_stamp_ms).max()?;
-        self.problems.iter().find_map(|problem| match *problem {
-            JobProblem::Interrupted(RunId::At(at_ms))
-            | JobProblem::Unknown(RunId::At(at_ms))
-            | JobProblem::Overdue(Some(RunId::At(at_ms))) => (at_ms <= end_ms).then_some(at_ms),
-            _ => None,
-        })
     }
 
     /// Names a forced run that may have done the work of the run that `problem` concerns.
@@ -275,8 +266,14 @@ impl JobHealth {
         self.command(&["once", "pause"], &options)
     }
 
-    /// Returns the commands that repair a problem. `runs` has its unrepaired times.
-    fn repairs(&self, problem: &JobProblem, mut runs: Vec<RunId>) -> Vec<Vec<String>> {
+    /// Returns the commands that repair a problem. `runs` has its unrepaired times, and `until_ms`
+    /// the last of them if one command can mark them all.
+    fn repairs(
+        &self,
+        problem: &JobProblem,
+        mut runs: Vec<RunId>,
+        until_ms: Option<u64>,
+    ) -> Vec<Vec<String>> {
         let job = &self.job;
         match *problem {
             JobProblem::Future(_) => return vec![self.command(&["once", "forget"], &[])],
@@ -308,9 +305,7 @@ impl JobHealth {
             }
             commands.push(self.command(&["once", "mark-completed"], &option));
         }
-        if let JobProblem::Unrepaired(last_ms) = problem
-            && self.run_inside_old_range().is_none()
-        {
+        if let Some(last_ms) = until_ms {
             let until = ["--until".to_owned(), time(last_ms.next_multiple_of(1_000))];
             commands.push(self.command(&["once", "mark-completed"], &until));
         }

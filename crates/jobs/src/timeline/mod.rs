@@ -135,6 +135,22 @@ impl<'a> Timeline<'a> {
         self.job.view.calendar.as_ref().map(|calendar| calendar.times)
     }
 
+    /// Returns the stored times, moved past those that calls have reported as skipped or have
+    /// caught up. That is all that a host without the schedule's times can know of them.
+    fn pending_times(&self) -> Option<ScheduledTimes> {
+        let ScheduledTimes { previous, at, next, after_next } = self.stored_times()?;
+        let backlog = self.backlog().filter(|_| self.job.times.is_none());
+        let shift_ms = backlog.map_or(0, |it| it.examined_until.0.saturating_sub(next.0));
+
+        let [previous, at, next, after_next] =
+            [previous, at, next, after_next].map(|it| Stamp(it.0.saturating_add(shift_ms)));
+        Some(ScheduledTimes { previous, at, next, after_next })
+    }
+
+    fn next_due(&self) -> Stamp {
+        self.pending_times().map_or_else(|| self.job.view.next_due(), |times| times.next)
+    }
+
     fn backlog(&self) -> Option<&'a Backlog> {
         self.job.history.repairs.as_ref().map(|repairs| &repairs.backlog)
     }

@@ -23,9 +23,9 @@ impl<'a> Timeline<'a> {
     /// Like [`Self::next_run`], for the times from `earliest` on.
     #[must_use]
     pub fn next_run_from(&self, earliest: Stamp) -> Stamp {
-        let view = self.job.view;
-        let unpaused = view.pauses.end_from(view.next_due().max(earliest));
-        if unpaused == view.next_due() {
+        let next = self.next_due();
+        let unpaused = self.job.view.pauses.end_from(next.max(earliest));
+        if unpaused == next {
             return unpaused;
         }
 

@@ -4,7 +4,7 @@
 //! of another attempt repairs nothing.
 
 use super::{Job, RunId, TimeState, Timeline};
-use crate::{EARLY_MS_MAX, Stamp, Status, Token, requested_ms, tolerance_ms};
+use crate::{EARLY_MS_MAX, PastRun, RunOutcome, Stamp, Status, Token, requested_ms, tolerance_ms};
 
 /// One reason why a job needs attention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,10 +57,10 @@ impl Timeline<'_> {
     #[must_use]
     pub fn is_overdue(&self) -> bool {
         let Job { view, times, now, .. } = self.job;
-        match times {
-            Some(_) => view.is_late(now) && self.last_absent_time().is_some(),
-            // Without the schedule's times, a repair of the next one says nothing about later ones.
-            None => view.is_overdue(now),
+        match (times, self.pending_times()) {
+            (Some(_), _) => view.is_late(now) && self.last_absent_time().is_some(),
+            (None, Some(pending)) => now > view.pauses.overdue_after(&pending, view.start_delay_ms),
+            (None, None) => view.is_overdue(now),
         }
     }
 
@@ -81,7 +81,10 @@ impl Timeline<'_> {
             Status::Running => {}
         }
 
-        let Some(run) = history.runs.iter().rfind(|run| !run.is_extra && run.token < latest) else {
+        let has_ended = |run: &&PastRun| {
+            !run.is_extra && (run.token < latest || run.outcome != RunOutcome::Running)
+        };
+        let Some(run) = history.runs.iter().rfind(has_ended) else {
             return earlier.last().map(|&token| (RunId::Token(token), token));
         };
         if TimeState::of(run.outcome).is_resolved() {
@@ -100,7 +103,7 @@ impl Timeline<'_> {
         let absent = || {
             let is_unknown = |at: &Stamp| self.state_of(*at) == TimeState::Unknown;
             let unknown = || self.latest.iter().copied().rfind(is_unknown);
-            RunId::At(self.last_absent_time().or_else(unknown).unwrap_or_else(|| view.next_due()))
+            RunId::At(self.last_absent_time().or_else(unknown).unwrap_or_else(|| self.next_due()))
         };
         let mut problems = Vec::from_iter(self.future_run().map(Problem::Future));
 

@@ -21,7 +21,7 @@ impl View {
     #[must_use]
     pub fn latest_run(&self, history: &History) -> RunId {
         let token = self.attempts.last().copied().unwrap_or(Token(0));
-        let attempt = history.runs.iter().find(|run| run.token == token && !run.is_extra);
+        let attempt = history.runs.iter().rfind(|run| run.token == token && !run.is_extra);
         attempt.and_then(|run| run.scheduled).map_or(RunId::Token(token), RunId::At)
     }
 }
@@ -64,6 +64,22 @@ impl Timeline<'_> {
 
         let at = history.runs.iter().find(|run| run.token == token)?.scheduled?;
         (self.attempts_for(at).next_back()?.token == token).then_some(RunId::At(at))
+    }
+
+    /// Returns an unfinished time of the present schedule that precedes the end of an earlier
+    /// schedule's range. A mark of that range would also cover this time, now or once it is late.
+    #[must_use]
+    pub fn time_inside_old_range(&self) -> Option<Stamp> {
+        let Job { view, history, .. } = self.job;
+        let end = self.ranges().filter(|it| !it.is_retriable).map(|it| it.last).max()?;
+
+        let current = self.current_problems().into_iter().filter_map(Problem::run);
+        let running = (view.status == Status::Running).then(|| view.latest_run(history));
+        let times = current.chain(running).filter_map(|run| match run {
+            RunId::At(at) => Some(at),
+            RunId::Token(_) => None,
+        });
+        times.chain(self.awaited_time()).find(|at| *at <= end)
     }
 
     /// Returns up to `count` runs that a repair without a selection could mean: those of the

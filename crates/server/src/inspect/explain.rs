@@ -217,7 +217,7 @@ impl Scope {
         };
         let is_delayed = crate::lock_view::same_name::candidates(name).iter().any(is_delayed);
         let job = self.job_named(name).await?;
-        let problems: Vec<_> = job.clone().into_iter().flat_map(JobFinding::all).collect();
+        let problems: Vec<_> = job.iter().flat_map(JobFinding::all).collect();
         let (this, name) = (self.clone(), name.to_owned());
         let explain = move || {
             let graph = this.graph(&facts, &own);

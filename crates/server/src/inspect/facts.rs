@@ -10,7 +10,7 @@ use lockkeeper_wire::native::{self as wire, lock::Kind};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::jobs::{self, JobFinding};
+use super::jobs::JobFinding;
 use super::{LEADER_TIMEOUT, Result, Scan, Scope};
 use crate::lock_stream::Queues;
 use crate::lock_view::convert::saturated;
@@ -157,9 +157,9 @@ impl Facts {
         let (mut one_time, mut unrepaired) = (Vec::new(), Vec::new());
         for view in locks.state.monitored_onces(None) {
             let is_recurring = view.every_ms > 0;
-            let health = jobs::health(locks, view, long_runs_expected);
-            self.overdue_count += u64::from(health.job.is_overdue);
-            for found in JobFinding::all(health) {
+            let (findings, is_overdue) = JobFinding::of_scanned(locks, view, long_runs_expected);
+            self.overdue_count += u64::from(is_overdue);
+            for found in findings {
                 let list = match found.cause {
                     Cause::Unrepaired => &mut unrepaired,
                     _ if is_recurring => &mut self.jobs,

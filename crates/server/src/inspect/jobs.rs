@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use lockkeeper_api::jobs::JobHealth;
+use lockkeeper_api::jobs::{JobHealth, JobProblem};
 use lockkeeper_api::text::Printable;
 use lockkeeper_api::{self as api, Cause, Problem};
 use lockkeeper_core::{OnceView, Right, StateMachine};
 use lockkeeper_types::views::OnceState;
 use lockkeeper_wire::native as wire;
+use prost::Message;
 
 use super::facts::restore_period;
 use super::problems::time;
@@ -19,36 +20,70 @@ use crate::status::jobs;
 
 /// One problem of a job, with the cause by which it is ranked.
 pub(super) struct JobFinding {
-    health: Arc<JobHealth>,
-    /// The position among the job's problems.
-    index: usize,
+    key: String,
+    /// Provides the job again, for the few findings that are described.
+    health: Arc<dyn Fn() -> JobHealth + Send + Sync>,
+    problem: JobProblem,
     pub(super) cause: Cause,
 }
 
 impl JobFinding {
-    pub(super) fn all(health: JobHealth) -> impl Iterator<Item = Self> {
-        let health = Arc::new(health);
-        (0..health.problems.len()).map(move |index| {
-            let cause = health.cause(&health.problems[index]);
-            Self { health: Arc::clone(&health), index, cause }
-        })
+    pub(super) fn all(health: &JobHealth) -> Vec<Self> {
+        let copy = health.clone();
+        Self::with_source(health, move || copy.clone())
     }
 
-    pub(super) fn key(&self) -> &String {
-        &self.health.job.name
+    /// Finds the problems of a key from a scan, and whether it is overdue. The findings keep the
+    /// record encoded, because thousands of jobs have a problem after an outage.
+    pub(super) fn of_scanned(
+        locks: Locks<'_>,
+        view: OnceView,
+        long_runs_expected: &[String],
+    ) -> (Vec<Self>, bool) {
+        let mut job = scanned(locks, view);
+        jobs::expect_long_runs(&mut job, long_runs_expected);
+        let encoded = job.encode_to_vec();
+
+        let (restore, now_ms) = (restore_period(locks.state), locks.now.0);
+        let health_of = move |job: wire::Once| JobHealth::of(job.into(), restore, now_ms);
+        let health = health_of(job);
+        let source = move || health_of(wire::Once::decode(&*encoded).unwrap_or_default());
+        (Self::with_source(&health, source), health.is_overdue)
+    }
+
+    fn with_source(
+        health: &JobHealth,
+        source: impl Fn() -> JobHealth + Send + Sync + 'static,
+    ) -> Vec<Self> {
+        let source = Arc::new(source);
+        let finding = |problem: &JobProblem| Self {
+            key: health.job.name.clone(),
+            health: source.clone(),
+            problem: problem.clone(),
+            cause: health.cause(problem),
+        };
+        health.problems.iter().map(finding).collect()
+    }
+
+    pub(super) const fn key(&self) -> &String {
+        &self.key
     }
 
     pub(super) fn describe(&self) -> Problem {
-        self.health.describe(&self.health.problems[self.index])
+        (self.health)().describe(&self.problem)
     }
 }
 
-/// Finds the problems of a key from a scan. Only a recurring or running job needs its history.
-pub(super) fn health(locks: Locks<'_>, view: OnceView, long_runs_expected: &[String]) -> JobHealth {
+/// Converts a key from a scan. Only a recurring or running job needs its history.
+fn scanned(locks: Locks<'_>, view: OnceView) -> wire::Once {
     let job = jobs::once(view, locks.now);
     let has_history = job.every_ms > 0 || job.state() == wire::once::State::Running;
-    let job = if has_history { jobs::with_history(locks.state, job) } else { job };
-    health_of(locks, job, long_runs_expected)
+    if has_history { jobs::with_history(locks.state, job) } else { job }
+}
+
+/// Finds the problems of a key from a scan.
+pub(super) fn health(locks: Locks<'_>, view: OnceView, long_runs_expected: &[String]) -> JobHealth {
+    health_of(locks, scanned(locks, view), long_runs_expected)
 }
 
 pub(super) fn health_of(
@@ -77,7 +112,7 @@ pub(super) fn summary(health: &JobHealth) -> String {
     };
     let paused = health.paused_until_ms.map(|until| format!("; paused until {}", time(until)));
     let next = match &job.schedule {
-        _ if job.is_overdue => "; the next run is overdue".to_owned(),
+        _ if health.is_overdue => "; the next run is overdue".to_owned(),
         Some(_) => format!("; the next run is due at {}", time(health.next_run_ms)),
         None => String::new(),
     };

@@ -170,6 +170,7 @@ fn backlog(Repairs { backlog, failure }: Repairs, has_output: bool) -> wire::Bac
         }),
         summary_count: backlog.summary.map_or(0, |summary| summary.count),
         acknowledged_stamp_ms: backlog.acknowledged.0,
+        examined_until_stamp_ms: backlog.examined_until.0,
         failure_stamp_ms: failure.as_ref().map_or(0, |(at, _)| at.0),
         failure: failure.filter(|_| has_output).map(|(_, Failure { code, output })| {
             let output =

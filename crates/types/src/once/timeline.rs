@@ -127,7 +127,7 @@ pub fn history(job: &Once) -> History {
         }),
         acknowledged: Stamp(job.backlog.acknowledged_stamp_ms),
         is_self_repairing: schedule.is_some_and(|schedule| schedule.is_self_repairing),
-        ..Backlog::default()
+        examined_until: Stamp(job.backlog.examined_until_stamp_ms),
     };
 
     History {

@@ -17,6 +17,8 @@ pub struct Backlog {
     /// The latest of the times that has failed, and its output. It is `None` in a list, and without
     /// the `write` permission on the key.
     pub failure: Option<(u64, Output)>,
+    /// An earlier time without a run is in a range, or needs no repair.
+    pub(crate) examined_until_stamp_ms: u64,
 }
 
 /// Consecutive scheduled times.
@@ -41,6 +43,7 @@ impl From<native::Backlog> for Backlog {
             summary: backlog.summary.map(|span| (span.into(), backlog.summary_count)),
             acknowledged_stamp_ms: backlog.acknowledged_stamp_ms,
             failure: output.map(|output| (backlog.failure_stamp_ms, output.into())),
+            examined_until_stamp_ms: backlog.examined_until_stamp_ms,
         }
     }
 }

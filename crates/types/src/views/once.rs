@@ -48,9 +48,6 @@ pub struct Once {
     pub has_retention: bool,
     /// The time of the query, on the responding server's clock.
     pub now_stamp_ms: u64,
-    /// Whether the next periodic run should already have been requested. Unlike `once check`, this
-    /// ignores catch-up runs and marks for the times since the latest run.
-    pub is_overdue: bool,
     /// The schedule of the latest run, if it has one.
     pub schedule: Option<OnceSchedule>,
     /// The last 20 attempts, oldest first. It is empty if the record is returned as part of a list,
@@ -275,7 +272,6 @@ impl From<native::Once> for Once {
             kept: (is_done && !once.lasts).then(|| Duration::from_millis(once.kept_ms)),
             has_retention: once.keep_ms > 0 || (is_done && !once.lasts),
             now_stamp_ms: once.now_stamp_ms,
-            is_overdue: once.is_overdue,
             schedule: once.schedule.map(|schedule| OnceSchedule {
                 times: scheduled_time(&schedule).times,
                 expression: schedule.expression,

@@ -909,7 +909,7 @@ pub struct Once {
     /// The remaining retention time of the completion record.
     #[prost(uint64, tag = "14")]
     pub kept_ms: u64,
-    /// The next periodic run should already have been requested.
+    /// Only for 0.5.0 clients. It ignores catch-up runs and marks.
     #[prost(bool, tag = "15")]
     pub is_overdue: bool,
     /// The current time on the responding server.
@@ -1020,6 +1020,9 @@ pub struct Backlog {
     /// Its exit code and output. Absent whenever `Once.output` is not requested.
     #[prost(message, optional, tag = "6")]
     pub failure: ::core::option::Option<Failed>,
+    /// An earlier time without a run is listed, or needs no repair.
+    #[prost(uint64, tag = "7")]
+    pub examined_until_stamp_ms: u64,
 }
 /// Consecutive scheduled times.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

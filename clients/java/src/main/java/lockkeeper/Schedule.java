@@ -212,6 +212,11 @@ public final class Schedule {
         return zoneName;
     }
 
+    /** Returns whether the schedule comes from {@link #ofTimes}. */
+    boolean hasGivenTimes() {
+        return given != null;
+    }
+
     /**
      * Returns the scheduled time of a call that starts at {@code wallMs}, and its neighbours.
      *

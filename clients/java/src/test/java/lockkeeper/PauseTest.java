@@ -59,6 +59,35 @@ class PauseTest extends ServerFixture {
         assertEquals("a", job.run(String.class, lease -> "b"));
     }
 
+    @Test
+    void aSkippedCallReportsTheNextTimeOfAScheduleThatOnlyItsCallerEvaluates() throws Exception {
+        Instant skipped = pauseBeforeNextTime(2);
+        Instant next = until.plus(Duration.ofDays(3));
+        TestServer.await(() -> Instant.now().isAfter(skipped));
+
+        OnceRequest job = client.once(name).schedule(Schedule.ofTimes("shifts", ZoneOffset.UTC,
+            skipped.minusSeconds(3_600), skipped, next, next.plusSeconds(3_600)));
+        assertThrows(JobPausedException.class, () -> job.run(lease -> fail()));
+
+        String shown = server.cli("once", "show", name, "-o", "json");
+        assertTrue(shown.contains(next.toString().replace("Z", "")), shown);
+    }
+
+    /** Registers a job that is due in some seconds, pauses it in time, and returns that time. */
+    private Instant pauseBeforeNextTime(int seconds) throws Exception {
+        Instant next = Instant.now().plusSeconds(seconds).truncatedTo(ChronoUnit.SECONDS);
+        client.once(name).schedule(Schedule.ofTimes("shifts", ZoneOffset.UTC,
+            next.minusSeconds(7_200), next.minusSeconds(3_600), next, next.plusSeconds(3_600)))
+            .register();
+        pause();
+        if (Instant.now().isBefore(next)) {
+            return next;
+        }
+
+        server.cli("once", "forget", name, "--yes");
+        return pauseBeforeNextTime(2 * seconds);
+    }
+
     private void pause() throws Exception {
         server.cli("once", "pause", name, "--until", until.toString());
     }
