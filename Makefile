@@ -435,6 +435,7 @@ bench-faults: server-bin
 ## Measures the status views of 10,000 hourly jobs, before and after an outage of 10 days.
 ## Usage: make job-status [LOAD="--jobs 1000 --runs 20"]
 job-status: server-bin
+	@$(MAKE) --no-print-directory packages PACKAGES="faketime:faketime time:time"
 	TMPDIR=$(or $(DATA),$(TARGET_DIR)) python3 -B bench/compare/job_status.py $(SERVER_BIN) $(LOAD)
 
 ## Measures memory, restart, catch-up, backup, snapshots and expiry with many run-once records.

@@ -5,7 +5,6 @@ libfaketime moves the wall clock of the server and of its clients.
 
 import argparse
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -67,14 +66,16 @@ class Site(Lockkeeper):
         (server / "clear_refs").write_text("5")
         seconds, client_kib = -cpu_seconds(), 0
         for _ in range(REPETITIONS):
-            client = subprocess.Popen(
-                [*self.wrapper, *command], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+            # A direct child would inherit the peak memory of this process.
+            timed = ["time", "--format", "%U %S %M", *self.wrapper, *command]
+            client = subprocess.run(
+                timed, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, check=False
             )
-            _, status, usage = os.wait4(client.pid, 0)
-            if (code := os.waitstatus_to_exitcode(status)) not in (0, 65):
-                raise BenchError(f"{' '.join(command)} failed with exit code {code}")
-            seconds += usage.ru_utime + usage.ru_stime
-            client_kib = max(client_kib, usage.ru_maxrss)
+            if client.returncode not in (0, 65):
+                raise BenchError(f"{' '.join(command)} failed with exit code {client.returncode}")
+            user, system, peak_kib = client.stderr.split()[-3:]
+            seconds += float(user) + float(system)
+            client_kib = max(client_kib, int(peak_kib))
 
         server_kib = int(find(r"VmHWM:\s+(\d+)", (server / "status").read_text()))
         return Cost((seconds + cpu_seconds()) / REPETITIONS, (server_kib + client_kib) / 1024)
