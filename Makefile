@@ -411,7 +411,8 @@ $(BENCHMARKS): PROFILE := dist
 
 ## Measures every feature through every interface, beside its fastest replicated alternative, and
 ## updates docs/reference/performance.md unless a part is selected. Requires an idle machine.
-## --backends measures our clients on other systems, and --queues long queues over HTTP.
+## --backends measures our clients on other systems, --queues long queues over HTTP, and --sites
+## (as root) one client at each of three sites.
 ## Usage: make bench [LOAD="--seed 7 --features sets jobs --columns rust go"] [DATA=DIR]
 bench: server-bin ## Benchmarks Lockkeeper beside its peers
 	bench/compare/run.sh $(SERVER_BIN) $(LOAD)

@@ -46,8 +46,9 @@ def http(address: str, method: str, path: str, body: str | None = None) -> Any:
     return json.loads(text) if "json" in response.getheader("Content-Type", "") else text
 
 
-def exchange(port: int, request: bytes) -> str:
-    with socket.create_connection((HOST, port), 5) as connection:
+def exchange(address: str, request: bytes) -> str:
+    host, port = address.split(":")
+    with socket.create_connection((host, int(port)), 5) as connection:
         connection.sendall(request)
         return connection.makefile().read(1 << 16)
 
@@ -248,14 +249,16 @@ class ZooKeeper(Cluster):
         ]
 
     def is_leader(self, server: int) -> bool:
-        return find(r"Mode: (\w+)", exchange(self.ports["zookeeper"][server], b"srvr")) == "leader"
+        return find(r"Mode: (\w+)", self.status(server)) == "leader"
 
     def log_index(self, server: int) -> int:
-        status = exchange(self.ports["zookeeper"][server], b"srvr")
-        return int(find(r"Zxid: (\w+)", status), 16)
+        return int(find(r"Zxid: (\w+)", self.status(server)), 16)
 
     def version(self) -> str:
-        return find(r"version: ([\d.]+)", exchange(self.ports["zookeeper"][0], b"srvr"))
+        return find(r"version: ([\d.]+)", self.status(0))
+
+    def status(self, server: int) -> str:
+        return exchange(self.address("zookeeper", server), b"srvr")
 
 
 class Consul(Cluster):
@@ -306,4 +309,4 @@ class Redis(Cluster):
         return [self.program, *flags(bind=HOST, port=port, dir=self.directory.name)]
 
     def is_leader(self, server: int) -> bool:
-        return exchange(self.ports["redis"][server], b"PING\r\nQUIT\r\n").startswith("+PONG")
+        return exchange(self.address("redis", server), b"PING\r\nQUIT\r\n").startswith("+PONG")

@@ -17,6 +17,7 @@ import manual
 import matrix
 import queues
 import report
+import sites
 from clusters import ROOT, BenchError
 from columns import COLUMNS, FEATURES
 from workloads import COMPATIBLE, NATIVE, REFERENCE, ROWS, Row, Target, pairs
@@ -107,6 +108,24 @@ def run_matrix(options: argparse.Namespace) -> None:
         manual.publish(ROOT / "docs", matrix.BEGIN, text)
 
 
+def run_sites(options: argparse.Namespace) -> None:
+    rows = [it for it in sites.ROWS if it.feature.key in (options.features or [it.feature.key])]
+    columns = [it for it in COLUMNS if it.key in (options.columns or [it.key])]
+    program, runs, seconds = options.program, options.runs, options.seconds
+    results = sites.measure(program, options.work / "bin", (rows, columns), runs, seconds)
+    if not results:
+        raise BenchError("--sites measures none of the selected features and columns")
+
+    text = (
+        f"Measured on {manual.machine()}, with Lockkeeper {clusters.Lockkeeper(program).version()} "
+        f"(`{Path(program).parent.name}` build) and `--runs {runs} --seconds {seconds}`.\n\n"
+        f"{sites.table(results)}"
+    )
+    print(text)
+    if not options.features and not options.columns:
+        manual.publish(ROOT / "docs", sites.BEGIN, text)
+
+
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("work", type=Path, help="has the tools in bin/, and receives the results")
@@ -123,6 +142,7 @@ def parse_arguments() -> argparse.Namespace:
     other.add_argument("--services", action="store_true", help="compares the servers instead")
     other.add_argument("--backends", action="store_true", help="our clients on the peers instead")
     other.add_argument("--queues", action="store_true", help="long queues over HTTP instead")
+    other.add_argument("--sites", action="store_true", help="three sites instead; needs root")
     options = parser.parse_args()
     if options.seconds is None:
         options.seconds = 3 if options.services or options.backends else 1
@@ -142,6 +162,8 @@ def main() -> None:
         print((backends if options.backends else queues).compare(targets, options.runs))
     elif options.services:
         run_services(options)
+    elif options.sites:
+        run_sites(options)
     else:
         run_matrix(options)
 
