@@ -67,6 +67,8 @@ type acquisition struct {
 	resolverErr error
 	// freeSlot is called after each response.
 	freeSlot func()
+	// spares has handles for the later locks of a set.
+	spares *spareHandles
 }
 
 func (c *Client) newAcquisition(route, name string) *acquisition {
@@ -135,11 +137,15 @@ func checkName(name string) error {
 }
 
 func (a *acquisition) useNewHandle(ctx context.Context) (lease *Lease, r *response, err error) {
-	if a.freeSlot, err = a.client.admit(ctx, a.outageLimit(0)); err != nil {
-		return nil, nil, err
+	// The request for a spare handle has already been admitted.
+	if r, a.freeSlot, a.spares = a.spares.take(ctx), func() {}, nil; r == nil {
+		if a.freeSlot, err = a.client.admit(ctx, a.outageLimit(0)); err != nil {
+			return nil, nil, err
+		}
+		defer a.freeSlot()
+		r = a.open(ctx)
 	}
-	defer a.freeSlot()
-	if r = a.open(ctx); r.err != nil {
+	if r.err != nil {
 		return nil, r, r.err
 	} else if r.Completed != nil {
 		r.responseBody = *r.Completed

@@ -2,10 +2,17 @@ package integration
 
 import (
 	"context"
+	"fmt"
+	"io"
+	"net/http"
+	"regexp"
+	"strconv"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	lk "lockkeeper"
+	"lockkeeper/lockkeepertest"
 )
 
 func nothingInSet(context.Context, map[string]*lk.Lease) error { return nil }
@@ -49,4 +56,84 @@ func TestSetStartsAgainAfterALossUntilItsWorkHasStarted(t *testing.T) {
 	is(t, blocker.Release(), nil)
 	is(t, receive(t, result), lk.ErrLost)
 	equal(t, runs, 1)
+}
+
+func setOf(count int) (names []string) {
+	for i := range count {
+		names = append(names, fmt.Sprintf("%04d", i))
+	}
+	return names
+}
+
+func metric(server *lockkeepertest.Server, name string) int {
+	response := must(http.Get("http://" + address(server.URL) + "/metrics"))
+	defer response.Body.Close()
+	line := regexp.MustCompile(`\nlockkeeper_` + name + ` (\d+)`)
+	return must(strconv.Atoi(string(line.FindSubmatch(must(io.ReadAll(response.Body)))[1])))
+}
+
+func TestSetOfAnySizeHoldsAllItsLocksAndLeavesNoHandle(t *testing.T) {
+	server, client := start(t, longTTL)
+	for _, count := range []int{1, 2, 3, 600} {
+		is(t, client.WithLocks(ctx, setOf(count), func(_ context.Context, all map[string]*lk.Lease) error {
+			equal(t, len(all), count)
+			eventually(t, func() bool { return metric(server, "holds") == count })
+			return nil
+		}), nil)
+		eventually(t, func() bool { return metric(server, "sessions") == 0 })
+	}
+}
+
+func TestSetWaitsWithOnlyItsEarlierLocksAndNoUnusedHandle(t *testing.T) {
+	server, client := start(t, longTTL)
+	names := setOf(6)
+	for busy, name := range names {
+		blocker := lock(t, client, name)
+		onWait, positions := queued()
+		result := async(func() error { return client.WithLocks(ctx, names, nothingInSet, onWait) })
+
+		receive(t, positions)
+		eventually(t, func() bool {
+			return metric(server, "holds") == busy+1 && metric(server, "sessions") == busy+2
+		})
+		is(t, blocker.Release(), nil)
+		is(t, receive(t, result), nil)
+	}
+}
+
+func TestSetsThatDoNotWaitNeverBothFail(t *testing.T) {
+	_, client := start(t, longTTL)
+	for round := range 20 {
+		name := func(text string) string { return fmt.Sprint(round, text) }
+		try := func(own string) <-chan error {
+			names := []string{name(own), name("x"), name("y"), name("z")}
+			return async(func() error { return client.WithLocks(ctx, names, nothingInSet, lk.Wait(0)) })
+		}
+		one, other := try("a"), try("b")
+		if first, second := receive(t, one), receive(t, other); first != nil && second != nil {
+			t.Fatal(first, second)
+		}
+	}
+}
+
+func TestSetReplacesHandlesThatHaveExpiredUnused(t *testing.T) {
+	server, _ := start(t, longTTL)
+	var hasExpired atomic.Bool
+	client := connect(t, proxy(t, server.URL, func(e *exchange) {
+		if e.forward(); e.route == "acquire" && !hasExpired.Load() {
+			// Only the first lock's handle is renewed, by each repetition of this request.
+			if hasExpired.Store(metric(server, "sessions") == 1); !hasExpired.Load() {
+				e.fail()
+			}
+		}
+	}), lk.TTL(shortTTL))
+	is(t, client.WithLocks(ctx, setOf(4), nothingInSet), nil)
+	equal(t, hasExpired.Load(), true)
+}
+
+func TestSetRejectsALockThatItsCallerHolds(t *testing.T) {
+	_, client := start(t, longTTL)
+	is(t, client.WithLock(ctx, "0002", func(ctx context.Context, _ *lk.Lease) error {
+		return client.WithLocks(ctx, setOf(4), nothingInSet, lk.Shared())
+	}, lk.Shared()), lk.ErrUsage)
 }
