@@ -51,7 +51,9 @@ export class Acquisition {
       for (let losses = 0; ; losses++) {
         // A resolver's hold has ended, but its handle is renewed again for the resolution.
         const previous = this.#state;
-        const { handle, completed }: Body = previous ?? await this.#open();
+        const spare = losses === 0 && this.call.takeSpare && await this.call.takeSpare(signal);
+        const { handle, completed }: Body =
+          previous ?? (spare ? { handle: spare } : await this.#open());
         if (completed) {
           this.call.admission.leave(this);
           signal.throwIfAborted();
@@ -80,6 +82,12 @@ export class Acquisition {
       await this.abandon();
       throw explained;
     }
+  }
+
+  /** Only opens a handle, for another acquisition. Resolves to undefined after any error. */
+  openSpare(): Promise<string | undefined> {
+    return this.#open().then(({ handle }) => handle, () => undefined)
+      .finally(() => this.call.admission.leave(this));
   }
 
   /** Gives up before any work has started. */

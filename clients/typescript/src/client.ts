@@ -57,6 +57,7 @@ export class Client implements AsyncDisposable {
     this.#services = {
       settings, transport, renewer, cleanup, admission: new Admission(STARTING_MAX),
       longPolls: new Admission(LONG_POLLS_MAX), shortPolls: new Admission(SHORT_POLLS_MAX),
+      spares: new Set(),
     };
   }
 
@@ -68,7 +69,10 @@ export class Client implements AsyncDisposable {
     return await this.#run(name, options, (call) => withLock(call, work));
   }
 
-  /** Like `lock`, for up to 1,000 locks. `waitMs` covers the whole set. */
+  /**
+   * Like `lock`, for up to 1,000 locks. `waitMs` covers the whole set. While the call waits for one
+   * lock, it holds those with earlier names. Later locks that are free may be held briefly.
+   */
   lockAll<T>(names: readonly string[], work: Work<Leases, T>): Promise<T>;
   lockAll<T>(names: readonly string[], options: LockOptions, work: Work<Leases, T>): Promise<T>;
   async lockAll<T>(names: readonly string[], ...rest: unknown[]): Promise<T> {

@@ -1,7 +1,7 @@
 // Locks, semaphores and leader election.
 
 import { Acquisition } from "./acquisition";
-import { type Call, runCallback, unwrap } from "./call";
+import { type Call, type Outcome, runCallback, unwrap } from "./call";
 import { LockkeeperError, UnavailableError, UnknownOutcomeError } from "./errors";
 import type { Hold } from "./hold";
 import { CONNECT_TIMEOUT_MS } from "./settings";
@@ -16,12 +16,12 @@ const TEMPORARY = ["LK-REVOKED", "LK-MODE-CONFLICT", "LK-SILENT", "LK-PLACE-LOST
 type Step<T> = (lease: Lease, end: () => void) => T | PromiseLike<T>;
 
 export function withLock<T>(call: Call, work: Work<Lease, T>): Promise<T> {
-  return withStep(call, (lease) => work(lease));
+  return withHold(call, (hold) => runStep(call, hold, (lease) => work(lease)));
 }
 
-export async function withStep<T>(call: Call, work: Step<T>): Promise<T> {
-  const { hold, outcome } = await runTerm(call, work);
-  return unwrap(hold, outcome);
+/** Runs `work` under a hold that `withHold` has granted, and releases it. */
+export async function runStep<T>(call: Call, hold: Hold, work: Step<T>): Promise<T> {
+  return unwrap(hold, await runAndRelease(call, hold, work));
 }
 
 export async function keepRunning<T>(call: Call, work: Work<Lease, T>): Promise<T> {
@@ -70,24 +70,26 @@ export function acquire(call: Call, unreleased: Set<Hold>): Promise<HeldLock> {
   });
 }
 
-function withHold<T>(call: Call, use: (hold: Hold) => Promise<T>): Promise<T> {
+export function withHold<T>(call: Call, use: (hold: Hold) => Promise<T>): Promise<T> {
   const { mode, permits: share } = call.options;
   const permits = typeof share === "number" ? { take: 1, of: share } : share;
   return new Acquisition(call, "acquire", { mode, permits }).run((_, hold) => use(hold()));
 }
 
 function runTerm<T>(call: Call, work: Step<T>) {
-  return withHold(call, async (hold) => {
-    const releaseOnce = releaser(call, hold);
-    const end = () => void releaseOnce();
-    const outcome = await runCallback(call, hold, () => work(hold.lease(), end));
-    // The work ended under the lock, so an unconfirmed release does not fail the call.
-    await releaseOnce();
-    return { hold, outcome };
-  });
+  return withHold(call, async (hold) => ({ hold, outcome: await runAndRelease(call, hold, work) }));
 }
 
-function releaser(call: Call, hold: Hold): () => Promise<boolean> {
+async function runAndRelease<T>(call: Call, hold: Hold, work: Step<T>): Promise<Outcome<T>> {
+  const releaseOnce = releaser(call, hold);
+  const end = () => void releaseOnce();
+  const outcome = await runCallback(call, hold, () => work(hold.lease(), end));
+  // The work ended under the lock, so an unconfirmed release does not fail the call.
+  await releaseOnce();
+  return outcome;
+}
+
+export function releaser(call: Call, hold: Hold): () => Promise<boolean> {
   let released: Promise<boolean> | undefined;
   return () => {
     // An abort listener can call `release` again, so it must run before `released` is read.
