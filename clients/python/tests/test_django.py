@@ -23,6 +23,7 @@ from django.urls import path
 from django.utils.decorators import method_decorator
 from django.views import View
 from django_site import Account, urlpatterns
+from lockkeeper.django._transactions import _store_token
 from support import LIMIT, eventually, is_free, never, recipe, serving, until
 
 pytestmark = pytest.mark.usefixtures("databases", "lockkeeper_server")
@@ -114,6 +115,37 @@ def test_lost_lock_rolls_back_and_a_stale_token_starts_nothing(lockkeeper_server
     with pytest.raises(lockkeeper.LockLost, match="newer fencing token"):
         locks.locked("a", using=using)(add)(using)
     assert balance(using) == 1
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+@pytest.mark.parametrize(("token", "is_stored"), [(4, False), (5, True), (6, True)])
+def test_fence_waits_for_the_open_transaction_of_another_token(pool, is_new, token, is_stored):
+    def store(token):
+        with transaction.atomic():
+            _store_token(SimpleNamespace(_hold=SimpleNamespace(name="a", token=token)), "default")
+
+    def store_and_close():
+        with contextlib.closing(connections["default"]):
+            store(token)
+
+    def is_blocked():
+        with connections["default"].cursor() as cursor:
+            cursor.execute(
+                "SELECT count(*) FROM pg_locks WHERE pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+            )
+            return cursor.fetchone()[0] > 0
+
+    if not is_new:
+        store(5)
+    with transaction.atomic():
+        store(5)
+        other = pool.submit(store_and_close)
+        until(is_blocked)
+
+    error = other.exception(LIMIT)
+    assert error is None if is_stored else isinstance(error, lockkeeper.LockLost)
+    fence = django.apps.apps.get_model("lockkeeper", "Fence").objects.get()
+    assert (fence.name, fence.token) == ("a", max(token, 5))
 
 
 def test_commit_precedes_the_release(lockkeeper_client):

@@ -29,6 +29,11 @@ from ._database import Database, mysql_isolation_level
 # `scope` belongs to the same thread as Django's connections.
 _local = Local(thread_critical=True)
 
+_UPSERT = (
+    "INSERT INTO lockkeeper_django_fence AS fence (digest, name, token) VALUES (%s, %s, %s) "
+    "ON CONFLICT (digest) DO UPDATE SET token = excluded.token WHERE fence.token <= excluded.token"
+)
+
 
 @contextmanager
 def current_scope(using: str, fence: bool) -> Iterator[DjangoScope]:
@@ -187,10 +192,22 @@ def _store_token(owner: Owner, using: str) -> None:
     if is_mysql and (why := mysql_fence_error(mysql_isolation_level(using))):
         raise TransactionManagementError(why)
     name, token = owner._hold.name, owner._hold.token
+    store = _upsert if connections[using].vendor in ("postgresql", "sqlite") else _update_or_create
+    if not store(using, name, token):
+        raise stale_token(name, token, "lockkeeper_django_fence")
+
+
+def _upsert(using: str, name: str, token: int) -> bool:
+    with connections[using].cursor() as cursor:
+        cursor.execute(_UPSERT, (fence_digest(name), name, token))
+        return bool(cursor.rowcount == 1)
+
+
+def _update_or_create(using: str, name: str, token: int) -> bool:
     rows, digest = apps.get_model("lockkeeper", "Fence").objects.using(using), fence_digest(name)
     row = rows.filter(digest=digest, token__lte=token)
     if row.update(token=token):
-        return
+        return True
+
     _, is_created = rows.get_or_create(digest=digest, defaults={"name": name, "token": token})
-    if not is_created and not row.update(token=token):
-        raise stale_token(name, token, "lockkeeper_django_fence")
+    return bool(is_created or row.update(token=token))
