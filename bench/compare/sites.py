@@ -141,7 +141,7 @@ def protocols_of(program: str, tools: Path) -> dict[str, tuple[SpreadCluster, st
 def measure(
     program: str, tools: Path, cells: tuple[list[Row], list[Column]], runs: int, seconds: int
 ) -> Results:
-    """Moves this process to a new network namespace for good."""
+    """Permanently moves this process to a new network namespace."""
     protocols, geography, network = protocols_of(program, tools), Geography(), Network()
     network.round_trip_ms = geography.round_trip_ms
     rows, columns = cells[0], [with_peers_at_sites(it) for it in cells[1]]
