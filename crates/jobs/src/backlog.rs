@@ -154,7 +154,7 @@ impl Backlog {
     fn end_schedule(&mut self, stored: &Stored<'_>, due: Stamp, now: Stamp, rules: Rules) {
         let pending = stored.pauses.pending_after(&stored.calendar);
         let overdue_after = match stored.pauses.covers(pending.next) {
-            true => stored.pauses.overdue_after(&pending, stored.start_delay_ms),
+            true => stored.pauses.overdue_after(&stored.calendar, stored.start_delay_ms),
             false => pending.overdue_after(stored.start_delay_ms),
         };
         let is_steady = rules >= Rules::Steady;
@@ -259,20 +259,6 @@ impl Record {
         let including = ScheduledTimes { previous: own.at, at: own.next, ..*own };
         backlog.note_missed(&stored, &including);
         backlog.find(own.at).copied()
-    }
-
-    /// Notes that `own.next` is the first time that may need a run, if a pause has skipped all
-    /// times since the latest run up to `own.at`. Only the job's client may know that time.
-    pub(crate) fn note_skipped(&mut self, own: &ScheduledTimes, now: Stamp) {
-        let stored = self.calendar().map(|calendar| calendar.times);
-        let Some((stored, Repairs { backlog, .. })) = stored.zip(self.repairs.as_mut()) else {
-            return;
-        };
-
-        let first = backlog.unexamined_since(&stored);
-        if (first..self.pauses.end_from(first)).contains(&own.at) && own.at <= now {
-            backlog.examined_until = own.next;
-        }
     }
 
     /// Gives the time of a catch-up run a range of its own, which its completion removes.

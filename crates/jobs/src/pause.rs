@@ -104,6 +104,12 @@ impl BadPause {
 }
 
 impl Pause {
+    /// Returns the times around the end of the pause, unless they belong to another schedule.
+    #[must_use]
+    pub fn last_times(&self, schedule: Option<&Calendar>) -> Option<ScheduledTimes> {
+        times_under(self.last.as_deref(), schedule)
+    }
+
     /// Returns whether a moment is inside the pause.
     #[must_use]
     pub fn contains(&self, at: Stamp) -> bool {
@@ -187,8 +193,7 @@ impl Pauses {
     /// as far as that is known.
     pub(crate) fn pending_after(&self, stored: &Calendar) -> ScheduledTimes {
         let skip = |times: ScheduledTimes, pause: &Pause| {
-            let last = times_under(pause.last.as_deref(), Some(stored));
-            last.filter(|_| pause.contains(times.next)).unwrap_or(times)
+            pause.last_times(Some(stored)).filter(|_| pause.contains(times.next)).unwrap_or(times)
         };
         self.periods.iter().fold(stored.times, skip)
     }
@@ -204,11 +209,16 @@ impl Pauses {
     }
 
     /// Returns when the run after the `stored` one is overdue, for a caller that cannot evaluate
-    /// the schedule. The next call is expected within the longest known gap after a pause.
-    pub(crate) fn overdue_after(&self, stored: &ScheduledTimes, start_delay_ms: u64) -> Stamp {
-        let gap_ms = stored.longest_gap_ms();
+    /// the schedule. A pause of a fixed rate or delay has no times, so its next call has one gap.
+    pub(crate) fn overdue_after(&self, stored: &Calendar, start_delay_ms: u64) -> Stamp {
+        let mut pending = self.pending_after(stored);
+        // A start delay may span several times of a frequent job, as it does in the stored times.
+        let span_ms = stored.times.after_next.0.saturating_sub(stored.times.next.0);
+        pending.after_next = pending.after_next.max(Stamp(pending.next.0.saturating_add(span_ms)));
+
+        let gap_ms = pending.longest_gap_ms();
         let wait_ms = gap_ms.saturating_add(late_ms_max(gap_ms)).saturating_add(start_delay_ms);
-        self.postpone(stored.next, stored.overdue_after(start_delay_ms), wait_ms)
+        self.postpone(pending.next, pending.overdue_after(start_delay_ms), wait_ms)
     }
 
     /// Refuses an attempt that counts for a time inside a pause, or would start during one. An

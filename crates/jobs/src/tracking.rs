@@ -182,8 +182,6 @@ impl Record {
         } else if is_change {
             let registration = (Run { calendar: None, ..run }, calendar);
             self.tracking.get_or_insert_default().registration = Some(registration);
-        } else {
-            self.note_skipped(&calendar.times, call.begin.schedule.now);
         }
         Ok(Decision::changed(Begun::Done))
     }

@@ -94,7 +94,7 @@ impl View {
     #[must_use]
     pub fn is_overdue(&self, now: Stamp) -> bool {
         if let Some(calendar) = &self.calendar {
-            return now > self.pauses.overdue_after(&calendar.times, self.start_delay_ms);
+            return now > self.pauses.overdue_after(calendar, self.start_delay_ms);
         }
 
         let period_ms = self.every_ms.saturating_add(tolerance_ms(self.every_ms));

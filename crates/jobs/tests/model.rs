@@ -680,22 +680,28 @@ fn old_range_is_not_offered_for_a_mark_until_the_new_time_inside_it_has_complete
 }
 
 #[test]
-fn skipped_call_tells_the_next_time_of_a_schedule_that_only_its_client_evaluates() {
+fn host_without_the_schedule_takes_the_next_time_from_the_pause() {
     // The hourly job rests from its third time until its 60th.
     let (last, next) = (START + 2 * HOUR, START + 60 * HOUR);
-    let mut calendar = Calendar::clone(&Hourly::default().calendar(last));
-    (calendar.times.next, calendar.times.after_next) = (Stamp(next), Stamp(next + HOUR));
-    let (calendar, check) = (Arc::new(calendar), ScheduleCheck::Same);
-    let report = RunKind::SetSchedule { calendar, check, start_delay_ms: 0 };
+    let Calendar { expression, zone, mut times } =
+        Calendar::clone(&Hourly::default().calendar(last));
+    (times.next, times.after_next) = (Stamp(next), Stamp(next + HOUR));
 
     for (from, is_missed) in [(START + MINUTE, false), (START + 90 * MINUTE, true)] {
         let mut key = Key { is_opaque: true, ..completed_job(0) };
-        key.pause(Some((from, START + 10 * HOUR)), false).unwrap();
-        key.now = last;
-        assert_eq!(key.begin(Some(&report), 0), Ok(false));
+        let pause = PauseChange::Add {
+            from: Some(Stamp(from)),
+            until: Stamp(START + 10 * HOUR),
+            reason: "",
+            previous: None,
+            last: Some(ScheduledTime { expression: &expression, zone: &zone, times }),
+        };
+        key.record.change_pauses(pause, Stamp(key.now), RULES).unwrap();
 
-        key.now = next + TOLERANCE;
-        assert_eq!(key.problems().is_empty(), !is_missed);
+        for now in [START + 10 * HOUR, START + 12 * HOUR, next - 1, next + HOUR] {
+            key.now = now;
+            assert_eq!(key.problems().is_empty(), !is_missed);
+        }
         key.now += 1;
         let first_absent = Stamp(if is_missed { START + HOUR } else { next });
         assert_eq!(key.problems(), [Problem::Overdue(Some(RunId::At(first_absent)))]);

@@ -23,7 +23,8 @@ pub use self::repair::Repair;
 pub use self::states::{Entry, TimeState};
 pub use self::unrepaired::Unrepaired;
 use crate::{
-    Backlog, History, PastRun, RestoreGap, ScheduledTimes, Stamp, Token, View, late_ms_max,
+    Backlog, Calendar, History, PastRun, RestoreGap, ScheduledTimes, Stamp, Token, View,
+    late_ms_max,
 };
 
 /// The most times without a run that decide a job's problems: one that is still due, one that is
@@ -135,20 +136,26 @@ impl<'a> Timeline<'a> {
         self.job.view.calendar.as_ref().map(|calendar| calendar.times)
     }
 
-    /// Returns the stored times, moved past those that calls have reported as skipped or have
-    /// caught up. That is all that a host without the schedule's times can know of them.
-    fn pending_times(&self) -> Option<ScheduledTimes> {
-        let ScheduledTimes { previous, at, next, after_next } = self.stored_times()?;
-        let backlog = self.backlog().filter(|_| self.job.times.is_none());
-        let shift_ms = backlog.map_or(0, |it| it.examined_until.0.saturating_sub(next.0));
+    /// Returns the stored schedule for a host that cannot evaluate it. Its times are moved past
+    /// those that calls have caught up.
+    fn unevaluated_schedule(&self) -> Option<Calendar> {
+        let stored = self.job.view.calendar.as_ref().filter(|_| self.job.times.is_none())?;
+        let ScheduledTimes { previous, at, next, after_next } = stored.times;
+        let shift_ms = self.backlog().map_or(0, |it| it.examined_until.0.saturating_sub(next.0));
 
         let [previous, at, next, after_next] =
             [previous, at, next, after_next].map(|it| Stamp(it.0.saturating_add(shift_ms)));
-        Some(ScheduledTimes { previous, at, next, after_next })
+        Some(Calendar {
+            times: ScheduledTimes { previous, at, next, after_next },
+            ..stored.clone()
+        })
     }
 
     fn next_due(&self) -> Stamp {
-        self.pending_times().map_or_else(|| self.job.view.next_due(), |times| times.next)
+        match self.unevaluated_schedule() {
+            Some(schedule) => self.job.view.pauses.pending_after(&schedule).next,
+            None => self.job.view.next_due(),
+        }
     }
 
     fn backlog(&self) -> Option<&'a Backlog> {

@@ -11,7 +11,7 @@ impl<'a> Timeline<'a> {
     }
 
     /// Returns the first time after the latest run of a recurring job that is not skipped. It may
-    /// have passed. For an interval, and without the schedule's times, it can be a pause's end.
+    /// have passed. For an interval, and for a fixed rate or delay, it can be a pause's end.
     #[must_use]
     pub fn next_run(&self) -> Stamp {
         let Job { view, now, .. } = self.job;

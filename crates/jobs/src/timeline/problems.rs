@@ -57,9 +57,9 @@ impl Timeline<'_> {
     #[must_use]
     pub fn is_overdue(&self) -> bool {
         let Job { view, times, now, .. } = self.job;
-        match (times, self.pending_times()) {
+        match (times, self.unevaluated_schedule()) {
             (Some(_), _) => view.is_late(now) && self.last_absent_time().is_some(),
-            (None, Some(pending)) => now > view.pauses.overdue_after(&pending, view.start_delay_ms),
+            (None, Some(stored)) => now > view.pauses.overdue_after(&stored, view.start_delay_ms),
             (None, None) => view.is_overdue(now),
         }
     }

@@ -183,6 +183,7 @@ fn backlog(Repairs { backlog, failure }: Repairs, has_output: bool) -> wire::Bac
 /// Converts a record, without its history.
 pub fn once(view: View, now: Stamp) -> wire::Once {
     let is_overdue = view.is_overdue(now);
+    let pauses = view.pauses.periods.iter().map(|it| pause(it, view.calendar.as_ref())).collect();
     let state = match view.status {
         Status::Running => once::State::Running,
         Status::Done => once::State::Done,
@@ -212,29 +213,38 @@ pub fn once(view: View, now: Stamp) -> wire::Once {
         schedule: view.calendar.map(|Calendar { expression, zone, times }| wire::Schedule {
             expression: expression.into(),
             zone: zone.into(),
-            previous_stamp_ms: times.previous.0,
-            at_stamp_ms: times.at.0,
-            next_stamp_ms: times.next.0,
-            after_next_stamp_ms: times.after_next.0,
             start_delay_ms: view.start_delay_ms,
-            self_repairing: false,
+            ..unlabelled(times)
         }),
         history: Vec::new(),
         backlog: None,
         origin: None,
         history_start_stamp_ms: 0,
         long_runs_expected: false,
-        pauses: view.pauses.periods.into_iter().map(pause).collect(),
+        pauses,
         pauses_seen_stamp_ms: view.pauses.seen.0,
     }
 }
 
-fn pause(Pause { from, until, reason, .. }: Pause) -> wire::Pause {
+/// Converts scheduled times to a schedule without an expression, a zone or options.
+#[must_use]
+pub fn unlabelled(times: ScheduledTimes) -> wire::Schedule {
+    wire::Schedule {
+        previous_stamp_ms: times.previous.0,
+        at_stamp_ms: times.at.0,
+        next_stamp_ms: times.next.0,
+        after_next_stamp_ms: times.after_next.0,
+        ..wire::Schedule::default()
+    }
+}
+
+fn pause(pause: &Pause, schedule: Option<&Calendar>) -> wire::Pause {
     wire::Pause {
-        from_stamp_ms: from.0,
-        until_stamp_ms: until.0,
-        reason: reason.into(),
-        ..wire::Pause::default()
+        from_stamp_ms: pause.from.0,
+        until_stamp_ms: pause.until.0,
+        reason: pause.reason.to_string(),
+        last: pause.last_times(schedule).map(unlabelled),
+        previous: None,
     }
 }
 

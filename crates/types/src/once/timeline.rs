@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 pub use lockkeeper_jobs::timeline::*;
 use lockkeeper_jobs::{
-    Backlog, Calendar, History, PastRun, Pause, Pauses, Repairs, RunOutcome, Status, Summary,
-    TimeRange, View,
+    Backlog, Calendar, History, PastRun, Pause, Pauses, Repairs, RunOutcome, ScheduledTimes,
+    Status, Summary, TimeRange, View,
 };
 pub use lockkeeper_jobs::{RestoreGap, Stamp, Token};
 
@@ -89,7 +89,7 @@ pub fn view(job: &Once) -> View {
         failed: job.failed,
         kept_ms: job.kept.map(millis),
         keep_ms: 0,
-        calendar: times.map(|times| Calendar { expression: "".into(), zone: "".into(), times }),
+        calendar: times.map(calendar),
         start_delay_ms: job.schedule.as_ref().map_or(0, |schedule| millis(schedule.start_delay)),
         pauses: Pauses {
             periods: job.pauses.iter().map(pause).collect(),
@@ -98,13 +98,17 @@ pub fn view(job: &Once) -> View {
     }
 }
 
+fn calendar(times: ScheduledTimes) -> Calendar {
+    Calendar { expression: "".into(), zone: "".into(), times }
+}
+
 fn pause(pause: &views::Pause) -> Pause {
     Pause {
         from: Stamp(pause.from_stamp_ms),
         until: Stamp(pause.until_stamp_ms),
         reason: pause.reason.as_str().into(),
         previous: None,
-        last: None,
+        last: pause.last.map(calendar).map(Arc::new),
     }
 }
 

@@ -10,6 +10,7 @@ use croner::{CronComponent, CronPattern, Weekday};
 use jiff::civil::Date;
 
 use super::on_calendar::{self, CalendarDays};
+use super::spring::SpringDays;
 
 /// The name and the range of each field. The last value is where `5/15` ends in Kubernetes.
 const KINDS: [(&str, &str, u8); 5] = [
@@ -71,6 +72,7 @@ pub(super) enum Days {
         needs_both: bool,
     },
     Systemd(CalendarDays),
+    Spring(SpringDays),
 }
 
 /// Splits an expression into the dialect and the zone that it names, and the rest. Quotes are
@@ -306,6 +308,7 @@ impl Fields {
                     is_match(days, date) || is_match(weekdays, date)
                 }
                 Days::Systemd(days) => days.matches(date),
+                Days::Spring(days) => days.matches(date),
             }
     }
 }

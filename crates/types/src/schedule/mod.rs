@@ -7,6 +7,7 @@ mod call;
 mod cron_tz;
 mod fields;
 mod on_calendar;
+mod spring;
 #[cfg(test)]
 mod tests;
 
@@ -24,6 +25,7 @@ pub use self::call::{Call, Warning, utc};
 pub use self::cron_tz::{cron_tz_conflict, require_certain_zone, with_tz_conflict};
 pub use self::fields::Dialect;
 use self::fields::{Fields, split_prefixes};
+pub use self::spring::SpringSchedule;
 use crate::error::Error;
 use crate::once::{earliest_ms, millis};
 

@@ -76,6 +76,8 @@ pub struct Pause {
     pub until_stamp_ms: u64,
     /// The operator's explanation, which may be empty.
     pub reason: String,
+    /// The last time of the job's present schedule before the end, with its neighbours.
+    pub(crate) last: Option<ScheduledTimes>,
 }
 
 impl Once {
@@ -294,8 +296,10 @@ impl From<native::Once> for Once {
 }
 
 impl From<native::Pause> for Pause {
-    fn from(native::Pause { from_stamp_ms, until_stamp_ms, reason, .. }: native::Pause) -> Self {
-        Self { from_stamp_ms, until_stamp_ms, reason }
+    fn from(pause: native::Pause) -> Self {
+        let native::Pause { from_stamp_ms, until_stamp_ms, reason, last, .. } = pause;
+        let last = last.map(|last| scheduled_time(&last).times);
+        Self { from_stamp_ms, until_stamp_ms, reason, last }
     }
 }
 

@@ -1197,10 +1197,10 @@ pub struct Pause {
     /// At most 200 bytes.
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
-    /// In a request: the last scheduled time before the end, if it is known.
+    /// The last scheduled time before the end. A record has only its timestamps.
     #[prost(message, optional, tag = "4")]
     pub last: ::core::option::Option<Schedule>,
-    /// The same for the start.
+    /// In a request: the same for the start.
     #[prost(message, optional, tag = "5")]
     pub previous: ::core::option::Option<Schedule>,
 }

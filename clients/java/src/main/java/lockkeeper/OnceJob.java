@@ -113,9 +113,6 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
             if (Failure.isRefusal(response, Response.Refused.NOT_HELD)) {
                 throw new LockLostException(hold.session.notHeld(hold));
             }
-            if (Failure.isRefusal(response, Response.Refused.PAUSED)) {
-                reportSkippedTime(hold, current, left);
-            }
             // A request that was delayed has a stale timestamp, although the clocks agree.
             boolean isStale = Failure.isRefusal(response, Response.Refused.CLOCKS_DIFFER)
                 && (System.nanoTime() - sent) / 1_000_000 > everyMs / 20;
@@ -125,18 +122,6 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
             } else if (!isStale || ++staleRetries > STALE_RETRIES_MAX) {
                 throw Failure.of(response).exception();
             }
-        }
-    }
-
-    /**
-     * Tells the store which time follows a skipped one, if no other host can evaluate the schedule.
-     * A failure is ignored, because it can only make the job overdue too early.
-     */
-    private void reportSkippedTime(Hold hold, ScheduleCheck current, long timeout)
-            throws InterruptedException {
-        if (scheduled != null && schedule.hasGivenTimes() && current != ScheduleCheck.REPLACE) {
-            new OnceJob(input, everyMs, keepMs, false, schedule, scheduled, current, requestedAt,
-                clockOffsetMs, true).send(hold, Again.ASK, current, timeout);
         }
     }
 

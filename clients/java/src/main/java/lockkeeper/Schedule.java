@@ -112,7 +112,8 @@ public final class Schedule {
 
     /**
      * Describes one time of a schedule that the caller evaluates itself, because crontab syntax
-     * cannot express it. Every call with the returned schedule belongs to {@code at}.
+     * cannot express it. Every call with the returned schedule belongs to {@code at}. Only the
+     * Spring starter's schedules of this kind can be paused, because other hosts know their times.
      *
      * @param label the text that identifies the schedule in the key's record
      * @param zone the zone that is stored with the label
@@ -210,11 +211,6 @@ public final class Schedule {
     /** Returns the zone's IANA name, which is stored with the key for other clients. */
     String zoneName() {
         return zoneName;
-    }
-
-    /** Returns whether the schedule comes from {@link #ofTimes}. */
-    boolean hasGivenTimes() {
-        return given != null;
     }
 
     /**

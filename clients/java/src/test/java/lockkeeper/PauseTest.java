@@ -60,32 +60,15 @@ class PauseTest extends ServerFixture {
     }
 
     @Test
-    void aSkippedCallReportsTheNextTimeOfAScheduleThatOnlyItsCallerEvaluates() throws Exception {
-        Instant skipped = pauseBeforeNextTime(2);
-        Instant next = until.plus(Duration.ofDays(3));
-        TestServer.await(() -> Instant.now().isAfter(skipped));
-
-        OnceRequest job = client.once(name).schedule(Schedule.ofTimes("shifts", ZoneOffset.UTC,
-            skipped.minusSeconds(3_600), skipped, next, next.plusSeconds(3_600)));
-        assertThrows(JobPausedException.class, () -> job.run(lease -> fail()));
-
-        String shown = server.cli("once", "show", name, "-o", "json");
-        assertTrue(shown.contains(next.toString().replace("Z", "")), shown);
-    }
-
-    /** Registers a job that is due in some seconds, pauses it in time, and returns that time. */
-    private Instant pauseBeforeNextTime(int seconds) throws Exception {
-        Instant next = Instant.now().plusSeconds(seconds).truncatedTo(ChronoUnit.SECONDS);
+    void aScheduleThatNoOtherHostCanEvaluateCannotBePaused() throws Exception {
+        Instant at = Instant.now().minusSeconds(60);
         client.once(name).schedule(Schedule.ofTimes("shifts", ZoneOffset.UTC,
-            next.minusSeconds(7_200), next.minusSeconds(3_600), next, next.plusSeconds(3_600)))
-            .register();
-        pause();
-        if (Instant.now().isBefore(next)) {
-            return next;
-        }
+            at.minusSeconds(3_600), at, at.plusSeconds(3_600), at.plusSeconds(7_200))).register();
 
-        server.cli("once", "forget", name, "--yes");
-        return pauseBeforeNextTime(2 * seconds);
+        String message = assertThrows(AssertionError.class, this::pause).getMessage();
+
+        assertTrue(message.contains("cannot evaluate the schedule \"shifts\""), message);
+        assertFalse(server.cli("once", "show", name).contains("paused"));
     }
 
     private void pause() throws Exception {

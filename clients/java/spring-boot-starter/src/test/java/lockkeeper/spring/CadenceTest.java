@@ -4,6 +4,8 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.time.Duration;
 import java.time.Instant;
 import java.time.LocalDate;
@@ -15,6 +17,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.Delayed;
 import java.util.concurrent.TimeUnit;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
@@ -166,6 +169,25 @@ class CadenceTest extends Applications {
                 assertEquals(time.toInstant(), cadence.timeOf(time.toInstant()), text);
                 assertEquals(time.toInstant(), cadence.timeBefore(next), text);
             }
+        }
+    }
+
+    /** The command line evaluates these expressions for a pause, and has the same vectors. */
+    @Test
+    void theSharedVectorsHaveSpringsTimes() throws Exception {
+        Path vectors = Path.of("../../../crates/types/testdata/schedules-spring.txt");
+        for (String line : Files.readAllLines(vectors)) {
+            if (line.startsWith("#")) {
+                continue;
+            }
+            String[] columns = line.split("\\|");
+            CronExpression cron = CronExpression.parse(columns[0].substring("spring: ".length()));
+            List<ZonedDateTime> expected = Stream.of(columns[3].split(" "))
+                .map(ms -> Instant.ofEpochMilli(Long.parseLong(ms)).atZone(ZoneId.of(columns[1])))
+                .toList();
+
+            assertEquals(expected,
+                Stream.iterate(expected.getFirst(), cron::next).limit(4).toList(), line);
         }
     }
 

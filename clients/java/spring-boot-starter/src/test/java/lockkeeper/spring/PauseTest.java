@@ -102,6 +102,21 @@ class PauseTest extends Applications {
     }
 
     @Test
+    void anExtendedExpressionIsDueAtItsFirstTimeAfterThePauseWithoutAnyCall() throws Exception {
+        // The pause skips the whole of the job's next hour, so it is due on the following day.
+        Instant skipped = Instant.now().plus(Duration.ofHours(2)).truncatedTo(ChronoUnit.HOURS);
+        int hour = skipped.atZone(ZoneOffset.UTC).getHour();
+        var cadence = ExtendedCron.parse("*/10 * " + hour + " * * *", ZoneOffset.UTC);
+        server.newClient().once("shift")
+            .schedule(cadence.scheduleAt(cadence.timeBefore(skipped), Duration.ZERO)).register();
+
+        String end = skipped.plus(Duration.ofHours(3)).toString();
+        String shown = server.run("once", "pause", "shift", "--until", end, "-o", "json");
+
+        assertTrue(shown.contains(skipped.plus(Duration.ofDays(1)).toString()), shown);
+    }
+
+    @Test
     void aMethodThatCallsAnotherPausedJobFails() throws Exception {
         OnceRequest inner = registerAndPause("inner");
         events.work = () -> inner.run(lease -> { });
