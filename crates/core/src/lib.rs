@@ -46,7 +46,7 @@ pub use kv::{
     KeyRange, KeyReply, KeySelect, KeyServer, KeyTxn, KeyTxnReply, KeyUsers, KeyVersion, Keys,
     Permission, Relation, Selected, UserError, UserOp,
 };
-pub use locks::{HoldView, LockView, WaiterView, check_lock_name};
+pub use locks::{HoldView, LockEntry, LockView, WaiterView, check_lock_name};
 pub use machine::{Counts, FeatureLevel, OldCluster, Part, Silence, StateMachine};
 pub use model::*;
 pub use once::{
@@ -54,7 +54,7 @@ pub use once::{
     Output, PastRun, PauseChange, Resolution, Rules, RunKind, RunOutcome, Schedule, ScheduleCheck,
     ScheduledTimes,
 };
-pub use sessions::{Lease, Owner, SessionView, ZOOKEEPER_PROGRAM};
+pub use sessions::{Lease, Opening, Owner, Seen, SessionView, ZOOKEEPER_PROGRAM};
 pub use znodes::{
     AclRef, ENSEMBLE_PATH, IdRef, Listed, Listing, NodeAcl, NodeChange, NodeKind, NodeView, Stat,
     Tree, TreeError, TreeOp, TreeReply, check_znode_path, list_members, perms, sequence_number,

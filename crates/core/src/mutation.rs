@@ -32,6 +32,8 @@ pub enum Mutation {
     TakeAnyResult,
     /// Non-blocking acquire requests skip authorization.
     ForgetToAsk,
+    /// A delayed copy of a combined open creates its session again.
+    ReopenSpentSession,
 
     // The node.
     /// The log reports a batch as durable without an fsync.
@@ -73,6 +75,20 @@ pub enum Mutation {
     RestartLeaderTasks,
     /// A leader steps down although its obstacle ended during the successor's proof.
     StepDownAfterRecovery,
+    /// A leader confirms a follower's request alone, although it has voted in a later term.
+    IgnoreLeaderVote,
+    /// A follower accepts a leader's confirmation, although it has voted in a later term.
+    IgnoreFollowerVote,
+    /// The leader and any one follower count as a quorum.
+    CountAnyPair,
+    /// The leader and a follower count as a quorum during a membership change.
+    IgnorePendingMembership,
+    /// A follower counts as a voter without the entry that made it one.
+    CountStaleMember,
+    /// A leader confirms a follower's request before it has applied an entry of its term.
+    ConfirmBeforeFirstEntry,
+    /// A read joins a request to the leader that was sent before it arrived.
+    JoinSentRead,
 
     // The front ends.
     /// Responds to ZooKeeper clients whose session has not been confirmed recently.

@@ -147,11 +147,14 @@ fn requirement<'a>(command: &Command<'a>) -> Requirement<'a> {
         }
         // Authorized by `authorize_consul`.
         Command::Consul(_) => Requirement::Nothing,
+        // Authorized by `open_and_request`, which must remember a denial.
+        Command::OpenAndRequest { .. } => Requirement::Nothing,
         Command::OpenSession { .. } | Command::GrantLease { .. } => Requirement::AnyRight,
         // For these commands, the client proves that it owns the session.
         Command::ResumeSession { .. }
         | Command::MoveSession { .. }
         | Command::ReleaseAndClose { .. }
+        | Command::AbandonOpening { .. }
         | Command::EndSession { reason: EndReason::Closed, .. } => Requirement::Nothing,
         Command::EndSession { reason: EndReason::Forced, .. } | Command::RevokeSession { .. } => {
             Requirement::Everywhere(Right::Operate)

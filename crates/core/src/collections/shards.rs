@@ -10,6 +10,7 @@
 
 use std::borrow::Borrow;
 use std::cmp::Reverse;
+use std::collections::binary_heap::PeekMut;
 use std::collections::{BTreeMap, BinaryHeap, btree_map};
 use std::iter::{Chain, repeat_with};
 use std::ops::{Bound, RangeBounds};
@@ -239,9 +240,13 @@ impl<'a, K: Ord, V> Iterator for Ordered<'a, K, V> {
     type Item = (&'a K, &'a V);
 
     fn next(&mut self) -> Option<Self::Item> {
-        let Reverse(Head { key, value, index }) = self.heads.pop()?;
-        if let Some((key, value)) = self.tails[index].next() {
-            self.heads.push(Reverse(Head { key, value, index }));
+        let mut first = self.heads.peek_mut()?;
+        let Head { key, value, index } = first.0;
+
+        // Replacing the first entry reorders the heap once instead of twice.
+        match self.tails[index].next() {
+            Some((key, value)) => first.0 = Head { key, value, index },
+            None => _ = PeekMut::pop(first),
         }
         Some((key, &**value))
     }

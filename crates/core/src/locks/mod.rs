@@ -11,4 +11,4 @@ mod view;
 pub(crate) use commands::Acquire;
 pub(crate) use lock::{Hold, Lock, Ticket, TotalRule, Waiter};
 pub use name::check_lock_name;
-pub use view::{HoldView, LockView, WaiterView};
+pub use view::{HoldView, LockEntry, LockView, WaiterView};

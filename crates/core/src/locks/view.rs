@@ -35,8 +35,8 @@ impl StateMachine {
         count_max: usize,
         mut is_shown: impl FnMut(&str) -> bool,
     ) -> Vec<LockView> {
-        let names = self.lock_names(prefix, after).filter(|name| is_shown(name));
-        names.take(count_max).filter_map(|name| self.lock(name, 0)).collect()
+        let locks = self.lock_entries(prefix, after).filter(|lock| is_shown(lock.name()));
+        locks.take(count_max).map(LockEntry::view).collect()
     }
 
     /// Iterates in order over the lock names that start with `prefix` and sort after `after`.
@@ -45,12 +45,21 @@ impl StateMachine {
         prefix: &'a str,
         after: Option<&str>,
     ) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.lock_entries(prefix, after).map(LockEntry::name)
+    }
+
+    /// Like [`Self::lock_names`], for a caller that also views the locks.
+    pub fn lock_entries<'a>(
+        &'a self,
+        prefix: &'a str,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = LockEntry<'a>> + use<'a> {
         let start = match after {
             Some(after) if after >= prefix => Bound::Excluded(after),
             _ => Bound::Included(prefix),
         };
-        let names = self.locks.iter_from(start).map(|(name, _)| &**name);
-        names.take_while(move |name| name.starts_with(prefix))
+        let locks = self.locks.iter_from(start).map(|(name, lock)| LockEntry { name, lock });
+        locks.take_while(move |lock| lock.name.starts_with(prefix))
     }
 
     /// Iterates over the names of all locks in unspecified order, which is several times faster
@@ -68,6 +77,27 @@ impl StateMachine {
         let sessions =
             self.sessions.iter().take(if self.waiter_count > 0 { usize::MAX } else { 0 });
         sessions.flat_map(|(_, session)| session.waits.values().map(|queued| &queued.lock))
+    }
+}
+
+/// A lock that a listing has found.
+#[derive(Clone, Copy, Debug)]
+pub struct LockEntry<'a> {
+    name: &'a LockName,
+    lock: &'a Lock,
+}
+
+impl<'a> LockEntry<'a> {
+    /// Returns the lock name.
+    #[must_use]
+    pub fn name(self) -> &'a str {
+        self.name
+    }
+
+    /// Returns a view with the oldest hold, and without waiters.
+    #[must_use]
+    pub fn view(self) -> LockView {
+        LockView::new(self.name, self.lock, 0)
     }
 }
 

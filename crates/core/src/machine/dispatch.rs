@@ -67,6 +67,12 @@ impl StateMachine {
                 let ids = ids.map(Ids::new);
                 self.open_session(session, secret, ttl_ms, owner, ids, context)
             }
+            Command::OpenAndRequest { ref opening, number, ref request } => {
+                self.open_and_request(opening, number, request, ids, context)
+            }
+            Command::AbandonOpening { session, ref secret, acquire } => {
+                self.abandon_opening(session, secret, acquire, context)
+            }
             Command::EndSession { session, reason } => self.end_session(session, reason, context),
             Command::ReleaseAndClose { session, acquire, ref end } => {
                 self.release_and_close(session, acquire, end.as_ref(), context)

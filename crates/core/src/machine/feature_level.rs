@@ -81,6 +81,10 @@ impl FeatureLevel {
     pub const STEADY_JOBS: Self = Self(5);
     /// The level from which the smallest total among a semaphore's holders and the request applies.
     pub const SMALLEST_TOTAL: Self = Self(5);
+    /// The level from which one command can open a session and execute its first request.
+    pub const COMBINED_OPEN: Self = Self(5);
+    /// The level from which a follower and the leader together can confirm a read or a renewal.
+    pub const PAIR_CONFIRMATION: Self = Self(5);
     /// The lowest level at which this program serves clients. Release 0.5.0 supports it.
     pub const MINIMUM: Self = Self(4);
     /// The highest level that this program supports.

@@ -38,7 +38,7 @@ use crate::access::SessionCounts;
 use crate::collections::Shards;
 use crate::locks::Lock;
 use crate::once::OnceTable;
-use crate::sessions::Session;
+use crate::sessions::{Session, SpentIds};
 use crate::{
     Access, ClusterId, ConsulStore, KeyUsers, Keys, LockName, Revision, SessionId, Stamp, Tree,
 };
@@ -72,6 +72,7 @@ pub struct StateMachine {
     pub(crate) pending_grants: BTreeSet<LockName>,
     pub(crate) sessions: Sessions,
     pub(crate) session_counts: SessionCounts,
+    pub(crate) spent_ids: SpentIds,
     pub(crate) locks: Locks,
     pub(crate) hold_count: usize,
     pub(crate) waiter_count: usize,

@@ -342,6 +342,32 @@ pub enum Command<'a> {
         #[serde(borrow)]
         end: Option<End<'a>>,
     },
+    /// Opens a session at most once, and executes its first request. The reply is
+    /// [`Reply::Opened`](crate::Reply). After a rejection, no copy opens the session.
+    ///
+    /// Requires [`FeatureLevel::COMBINED_OPEN`].
+    OpenAndRequest {
+        /// The session.
+        #[serde(borrow)]
+        opening: crate::Opening<'a>,
+        /// The sequence number of the request, which is also the low watermark.
+        number: Number,
+        /// The request.
+        #[serde(borrow)]
+        request: Request<'a>,
+    },
+    /// Reverses a [`Command::OpenAndRequest`] under which no work has run, whether or not it has
+    /// arrived. It is meant for a session that has no other request.
+    ///
+    /// Requires [`FeatureLevel::COMBINED_OPEN`].
+    AbandonOpening {
+        /// The session of the opening.
+        session: SessionId,
+        /// The session secret.
+        secret: Secret,
+        /// The sequence number of the first request.
+        acquire: Number,
+    },
 }
 
 /// An operator's request to take a hold or a session away from its client.

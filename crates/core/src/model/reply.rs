@@ -50,6 +50,14 @@ pub enum Reply {
     /// The result of a Consul transaction. It is never stored.
     #[serde(skip)]
     Consul(crate::ConsulResult),
+    /// A session is open, and its first request was executed. This reply is never stored.
+    #[serde(skip)]
+    Opened {
+        /// Whether this copy of the command has opened the session, and so started its lease.
+        is_new: bool,
+        /// The reply to the request.
+        first: Box<Self>,
+    },
 }
 
 /// The reason why a command was rejected. A rejected command has no effect, and every replica

@@ -71,6 +71,10 @@ impl StateMachine {
         let client = self.sessions.remove(&id).ok_or(Refusal::UnknownSession)?;
         self.session_counts.remove(client.ids.as_ref());
         self.uploads.remove(id);
+        if client.has_opening {
+            self.spent_ids.add(id, self.revision);
+        }
+
         // Remove all of the session's waiters first, so that no lock is granted to the ending
         // session.
         for (&number, queued) in &client.waits {

@@ -31,6 +31,8 @@ pub(crate) struct Session {
     /// session.
     pub(crate) ids: Option<Ids>,
     pub(crate) opened: Stamp,
+    /// Whether the session was opened with its first request.
+    pub(crate) has_opening: bool,
     /// The ID of the session's latest ZooKeeper connection, initially 0. Znode commands from other
     /// connections are rejected.
     pub(crate) connection: u64,
@@ -68,6 +70,7 @@ impl Session {
             owner: Owner::from_client(owner)?,
             ids: None,
             opened,
+            has_opening: false,
             connection: 0,
             is_revoked: false,
             revoked_hold_count: 0,

@@ -585,6 +585,7 @@ fn format_reply(reply: &Reply) -> String {
         Reply::Begun(Begun::Interrupted { attempts, since }) => {
             format!("interrupted since={}ms{}", since.0, format_attempts(attempts))
         }
+        Reply::Opened { .. } => format!("{reply:?}"),
         Reply::Keys(reply) => format!("{reply:?}"),
         Reply::Consul(reply) => format!("{reply:?}"),
         Reply::Tree(replies) => {

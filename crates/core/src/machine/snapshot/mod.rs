@@ -13,7 +13,7 @@
 //!      · OnceHead? · TrustedGap? · OnceLimit?
 //!      · (Once · OnceDetails? · OnceTracking? · OnceRepairs? · OncePauses?)* · OnceOrigin*
 //!      · ForgottenOnce* · Access*
-//!      · (Session · Connection? · Lease? · Ids? · Answer*)*
+//!      · (Session · Opening? · Connection? · Lease? · Ids? · Answer*)* · Horizon? · SpentId*
 //!      · (Lock · (Hold · Handle*)* · Waiter*)* · (Data* · Znode)+ · (Data* · Upload)*
 //!      · KeyUsers? · Key* · Consul* · Charge* · End
 //! ```
@@ -39,7 +39,8 @@
 //!   2. A key that has only a registered schedule has its `OnceTracking` record first.
 //! - Version 7 adds `Retired`, `Rewinds` and `TrustedGap`. It is written from feature level 3.
 //! - Version 8 adds `OnceRepairs`. It is written from feature level 4.
-//! - Version 9 adds `OncePauses`. It is written from feature level 5.
+//! - Version 9 adds `OncePauses`, `Opening`, `Horizon` and `SpentId`. It is written from feature
+//!   level 5.
 //!
 //! The reader treats its input as untrusted. Records are limited to 4 MiB, memory grows only with
 //! the records read, inconsistencies are errors, and the result must pass [`StateMachine::check`].
@@ -113,6 +114,12 @@ impl StateMachine {
         }
         for (&id, session) in self.sessions.iter() {
             writer.write_session(id, session)?;
+        }
+        if self.spent_ids.horizon > Revision(0) {
+            writer.write(&Record::Horizon(self.spent_ids.horizon))?;
+        }
+        for (id, revision) in self.spent_ids.iter() {
+            writer.write(&Record::SpentId(id, revision))?;
         }
         for (name, lock) in self.locks.iter() {
             writer.write_lock(name, lock)?;
@@ -362,6 +369,12 @@ enum Record<'a> {
     OnceRepairs(&'a str, Repairs),
     /// The pauses of a recurring job.
     OncePauses(&'a str, Pauses),
+    /// Marks the preceding session as opened with its first request.
+    Opening,
+    /// The revision of the newest spent ID that has been forgotten.
+    Horizon(Revision),
+    /// An ID that no opening may use again, and the revision at which it was spent.
+    SpentId(SessionId, Revision),
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -421,6 +434,9 @@ impl<W: Write> RecordWriter<'_, W> {
             is_revoked: session.is_revoked,
             floor: session.replies.floor(),
         }))?;
+        if session.has_opening {
+            self.write(&Record::Opening)?;
+        }
         if session.connection != 0 {
             self.write(&Record::Connection(session.connection))?;
         }

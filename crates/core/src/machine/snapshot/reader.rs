@@ -121,6 +121,22 @@ impl Reader {
                 self.session_mut(session)?.lease_s = Some(seconds.min(LEASE_S_MAX));
                 Ok(())
             }
+            Record::Opening | Record::Horizon(_) | Record::SpentId(..) if self.version < 9 => {
+                Err("the record of an opening requires version 9".to_owned())
+            }
+            Record::Opening => {
+                let session = self.session.ok_or("an opening record has no session")?;
+                self.session_mut(session)?.has_opening = true;
+                Ok(())
+            }
+            Record::Horizon(revision) => {
+                self.state.spent_ids.horizon = revision;
+                Ok(())
+            }
+            Record::SpentId(id, revision) => {
+                self.state.spent_ids.add(id, revision);
+                Ok(())
+            }
             Record::Key(key) => self.state.keys.add_record(&key),
             Record::KeyUsers(users) => {
                 let users = KeyUsers::read(users);

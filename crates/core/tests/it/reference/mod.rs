@@ -129,6 +129,8 @@ impl Model {
             | Command::SetKeyAlarm { .. }
             | Command::RewindTime
             | Command::ReleaseAndClose { .. }
+            | Command::OpenAndRequest { .. }
+            | Command::AbandonOpening { .. }
             | Command::SetOnceLimit { .. }
             | Command::AsKeyUser { .. }
             | Command::RevokeLease { .. } => unreachable!("the test generates no such command"),
