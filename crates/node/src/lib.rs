@@ -48,6 +48,7 @@ mod storage;
 mod system;
 mod watch;
 
+pub use commands::rounds::ROUNDS_MAX;
 pub use config::{LEADER_PRIORITY_DEFAULT, Member, NodeConfig, NodeId, Start, Timers};
 pub use env::{
     Applied, BoxFuture, Clock, DirectoryGuard, Disk, DiskFile, DiskStep, Environment, Monotonic,

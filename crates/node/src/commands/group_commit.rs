@@ -9,6 +9,9 @@
 //! requests arrive within [`WAIT_MAX`], the next few commits are not delayed. Commits are never
 //! delayed while fewer than [`ACTIVE_MIN`] commands are active.
 //!
+//! The wait also ends with the first batch that arrives after the time of one commit. Otherwise, a
+//! steady stream of requests would multiply the latency of a cluster with fast disks.
+//!
 //! Batches are proposed in arrival order.
 
 use std::mem;
@@ -23,7 +26,7 @@ use openraft::errors::{ClientWriteError, ForwardReason};
 use openraft::raft::ClientWriteResult;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::commands::Proposer;
 use crate::raft::{Batch, Callback, Types, committed_leader, entry};
@@ -60,6 +63,12 @@ struct State {
     in_flight_count: usize,
     /// The recent maximum of `waiting_count + in_flight_count`.
     active: usize,
+    /// When the oldest pending proposal arrived.
+    waiting_since: Option<Instant>,
+    /// The moving average of the time from a proposal to its outcome.
+    commit_time: Option<Duration>,
+    /// Whether the pending proposals have waited for that long.
+    is_late: bool,
     /// Whether the node has stopped accepting proposals.
     is_closed: bool,
 }
@@ -79,6 +88,14 @@ struct InFlight {
     count: usize,
 }
 
+impl InFlight {
+    fn finish(self, took: Duration) {
+        let mut state = self.group_commit.state.lock();
+        state.commit_time =
+            Some(state.commit_time.map_or(took, |average| (7 * average + took) / 8));
+    }
+}
+
 impl Drop for InFlight {
     fn drop(&mut self) {
         self.group_commit.state.lock().in_flight_count -= self.count;
@@ -89,13 +106,15 @@ impl State {
     /// Returns whether to commit now instead of waiting for more commands.
     fn is_due(&self) -> bool {
         let most = self.active - self.active / 4;
-        self.active < ACTIVE_MIN || self.waiting_count >= most.min(COMMANDS_TARGET)
+        self.is_late || self.active < ACTIVE_MIN || self.waiting_count >= most.min(COMMANDS_TARGET)
     }
 
     fn take_all(&mut self) -> Vec<Proposal> {
         // Decay the estimate, so that departed clients stop counting after a few commits.
         self.active -= self.active.div_ceil(16);
         self.in_flight_count += mem::take(&mut self.waiting_count);
+        self.waiting_since = None;
+        self.is_late = false;
         mem::take(&mut self.waiting)
     }
 }
@@ -117,6 +136,10 @@ impl GroupCommit {
         state.waiting.push(Proposal { term, batch, count, refused: Box::new(refused) });
         state.waiting_count += count;
         state.active = state.active.max(state.waiting_count + state.in_flight_count);
+        let now = Instant::now();
+        let waited = now - *state.waiting_since.get_or_insert(now);
+        state.is_late = state.commit_time.is_some_and(|limit| waited > limit);
+
         if state.waiting.len() == 1 {
             self.arrived.notify_one();
         } else if state.is_due() {
@@ -182,8 +205,9 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
 
 async fn propose(proposer: &Proposer, Proposal { term, batch, count, refused }: Proposal) {
     let in_flight = InFlight { group_commit: Arc::clone(&proposer.group_commit), count };
+    let proposed = Instant::now();
     let outcome = Callback::new(move |result: ClientWriteResult<Types>| {
-        drop(in_flight);
+        in_flight.finish(proposed.elapsed());
         // Any other outcome means that the batch was appended. Replies are sent on apply.
         if let Err(ClientWriteError::ForwardToLeader(forward)) = result {
             refused(forward.reason);
@@ -274,6 +298,27 @@ mod tests {
         assert!(group_commit.is_due());
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn steady_stream_of_requests_waits_for_the_time_of_one_commit() {
+        let group_commit = Arc::new(GroupCommit::default());
+        let push = |commands| group_commit.push(1, batch(commands), |_| {});
+        let commit_time = Duration::from_micros(300);
+        push(400);
+        let count = take_all(&group_commit);
+        InFlight { group_commit: Arc::clone(&group_commit), count }.finish(commit_time);
+
+        for _ in 0..3 {
+            let started = Instant::now();
+            push(1);
+            while !group_commit.is_due() {
+                tokio::time::advance(Duration::from_micros(100)).await;
+                push(1);
+            }
+            assert_eq!(started.elapsed(), commit_time + Duration::from_micros(100));
+            take_all(&group_commit);
+        }
+    }
+
     #[test]
     fn proposals_are_dropped_when_the_node_stops() {
         let group_commit = GroupCommit::default();
@@ -312,7 +357,7 @@ mod tests {
         push(40);
         take_all(&group_commit);
         push(1);
-        let start = tokio::time::Instant::now();
+        let start = Instant::now();
         assert!(!tokio::join!(group_commit.collect(), async { push(1) }).0);
         assert_eq!(start.elapsed(), WAIT_MAX);
         assert!(tokio::join!(group_commit.collect(), async { push(200) }).0);

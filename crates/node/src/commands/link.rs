@@ -8,6 +8,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::BoxFuture;
 use crate::commands::Proposer;
+use crate::raft::pair::Witness;
 use crate::raft::peer::frame;
 use crate::raft::peer::message::{LeaderRequest, LeaderResponse, ToLeader};
 
@@ -95,6 +96,12 @@ impl Link {
     pub(crate) fn take_output(&self) -> Vec<u8> {
         std::mem::take(&mut self.state.lock().output)
     }
+}
+
+/// Describes this node if it follows a leader with which it could confirm a request.
+pub(crate) fn witness(proposer: &Proposer) -> Option<Witness> {
+    let is_follower = matches!(*proposer.route.borrow(), Route::Remote(_));
+    is_follower.then(|| proposer.consensus.witness())?
 }
 
 /// Sends a request to the leader, which may be this node. Returns `None` if no leader is currently

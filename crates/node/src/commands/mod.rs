@@ -11,6 +11,7 @@ mod light_connections;
 pub(crate) mod link;
 pub(crate) mod proposed_batches;
 pub(crate) mod reads;
+pub(crate) mod rounds;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 
-use crate::commands::Proposer;
-use crate::commands::link::request_leader;
+use crate::commands::link::{request_leader, witness};
+use crate::commands::{Proposer, rounds};
 use crate::raft::peer::message::{LeaderRequest, LeaderResponse};
 use crate::raft::quorum::Round;
 
@@ -39,22 +39,31 @@ impl Reads {
     }
 }
 
-/// Sends read-index requests one at a time until the node stops.
+/// Sends read-index requests until the node stops.
 pub(crate) async fn run(proposer: Arc<Proposer>) {
-    loop {
-        proposer.reads.requested.notified().await;
-        // Let reads from the same event loop iteration share the request.
-        tokio::task::yield_now().await;
-        let waiting = std::mem::take(&mut *proposer.reads.waiting.lock());
-        if waiting.is_empty() {
-            continue;
-        }
-        let round = timeout(proposer.context.request_timeout(), round(&proposer)).await;
-        let outcome = round.map_err(|_| ReadError::NoQuorum);
-        for waiter in waiting {
-            // The receiver may have been dropped.
-            let _ = waiter.send(outcome);
-        }
+    rounds::run(&proposer.reads.requested, || serve_waiting(&proposer)).await;
+}
+
+async fn serve_waiting(proposer: &Arc<Proposer>) {
+    // Let reads from the same event loop iteration share the request.
+    tokio::task::yield_now().await;
+    #[cfg(feature = "mutations")]
+    if mutated(Mutation::JoinSentRead) {
+        let _ = timeout(proposer.context.request_timeout(), round(proposer)).await.map(|()| {
+            proposer.reads.waiting.lock().drain(..).for_each(|waiter| _ = waiter.send(Ok(())));
+        });
+        return;
+    }
+    let waiting = std::mem::take(&mut *proposer.reads.waiting.lock());
+    if waiting.is_empty() {
+        return;
+    }
+
+    let round = timeout(proposer.context.request_timeout(), round(proposer)).await;
+    let outcome = round.map_err(|_| ReadError::NoQuorum);
+    for waiter in waiting {
+        // The receiver may have been dropped.
+        let _ = waiter.send(outcome);
     }
 }
 
@@ -64,15 +73,24 @@ async fn round(proposer: &Arc<Proposer>) {
     proposer.opened().await;
 }
 
-/// Waits until this node has applied every entry committed before the call.
+/// Waits until this node has applied every entry that any node had applied before the call.
 pub(crate) async fn catch_up(proposer: &Arc<Proposer>) {
+    let consensus = &proposer.consensus;
     loop {
         let mut route = proposer.route.subscribe();
-        if let Some(LeaderResponse::ReadIndex(Some(index))) =
-            request_leader(proposer, LeaderRequest::ReadIndex).await
-        {
-            return proposer.consensus.applied(index).await;
+        let request =
+            witness(proposer).map_or(LeaderRequest::ReadIndex, LeaderRequest::WitnessedRead);
+        let index = match request_leader(proposer, request).await {
+            Some(LeaderResponse::ReadIndex(index)) => index,
+            Some(LeaderResponse::AttestedIndex { term, index }) => {
+                consensus.accepts_attested(term).then_some(index)
+            }
+            _ => None,
+        };
+        if let Some(index) = index {
+            return consensus.applied(index).await;
         }
+
         // The sender lives as long as the node.
         let _ = timeout(proposer.context.config.timers.heartbeat, route.changed()).await;
     }

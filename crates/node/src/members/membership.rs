@@ -87,7 +87,9 @@ pub(crate) async fn try_request_change(
                 Some(
                     LeaderResponse::ReadIndex(_)
                     | LeaderResponse::Leases(_)
-                    | LeaderResponse::RenewedIndexed(_),
+                    | LeaderResponse::RenewedIndexed(_)
+                    | LeaderResponse::AttestedIndex { .. }
+                    | LeaderResponse::AttestedRenewal { .. },
                 ) => {
                     return Some(Err(ChangeError::Refused(
                         "unexpected response from the leader".into(),
@@ -139,9 +141,11 @@ pub(crate) async fn change(
             ensemble::reconfigure(admin, base, members, again).await
         }
         LeaderRequest::List { id, listing } => listing::list(admin, id, &listing).await,
-        LeaderRequest::ReadIndex | LeaderRequest::Leases(_) | LeaderRequest::RenewIndexed(_) => {
-            None
-        }
+        LeaderRequest::ReadIndex
+        | LeaderRequest::Leases(_)
+        | LeaderRequest::RenewIndexed(_)
+        | LeaderRequest::WitnessedRead(_)
+        | LeaderRequest::WitnessedRenewal(..) => None,
     }
 }
 

@@ -16,6 +16,7 @@ use crate::members::membership;
 use crate::members::own_address::{self, OpenLink};
 use crate::node::Node;
 use crate::raft::entry;
+use crate::raft::pair::Attestation;
 use crate::raft::peer::frame::{self, Connection, FrameReader, FrameWriter, invalid};
 use crate::raft::peer::message::{FromLeader, LeaderRequest, LeaderResponse, ToLeader};
 use crate::raft::quorum::Round;
@@ -106,7 +107,10 @@ async fn read_from_follower(
                             Some(rejection) => rejection,
                             None => handle_request(&handler, request).await,
                         };
-                    if matches!(response, LeaderResponse::ReadIndex(Some(_))) {
+                    if matches!(
+                        response,
+                        LeaderResponse::ReadIndex(Some(_)) | LeaderResponse::AttestedIndex { .. }
+                    ) {
                         handler.consensus.commit_awaited.send_replace(());
                     }
                     follower.send(&FromLeader::Answer { id, answer: response });
@@ -190,6 +194,13 @@ pub(super) async fn handle_request(node: &Arc<Node>, request: LeaderRequest) -> 
         }
         LeaderRequest::RenewIndexed(sessions) => {
             LeaderResponse::RenewedIndexed(renewals::handle(&node.tracker, &sessions).await)
+        }
+        LeaderRequest::WitnessedRead(witness) => match node.consensus.attest(witness) {
+            Some(Attestation { term, index }) => LeaderResponse::AttestedIndex { term, index },
+            None => LeaderResponse::ReadIndex(reads::index(&node.proposer).await),
+        },
+        LeaderRequest::WitnessedRenewal(witness, sessions) => {
+            renewals::handle_witnessed(&node.tracker, witness, &sessions).await
         }
         LeaderRequest::AddMember { .. }
         | LeaderRequest::RemoveMember { .. }

@@ -16,6 +16,7 @@ use tokio::sync::{Notify, watch};
 use crate::context::Context;
 use crate::raft::elections::SharedPolicy;
 use crate::raft::leader_lease::LeaderLease;
+use crate::raft::pair::Revealed;
 use crate::raft::peer::addresses::Fallbacks;
 use crate::raft::peer::contacts::Contacts;
 use crate::raft::peer::health::PeerHealth;
@@ -50,6 +51,7 @@ pub(crate) struct Consensus {
     pub(crate) peer_health: PeerHealth,
     pub(crate) spares: Spares,
     pub(crate) acknowledgements: Acknowledgements,
+    pub(crate) revealed: Revealed,
     /// Signals that a follower's client may wait for a deferred commit notice.
     pub(crate) commit_awaited: watch::Sender<()>,
     /// Notified when an unreachable peer sends a message again.
@@ -89,6 +91,7 @@ impl Consensus {
             peer_health: PeerHealth::default(),
             spares: Spares::default(),
             acknowledgements: Acknowledgements::default(),
+            revealed: Revealed::default(),
             commit_awaited: watch::Sender::new(()),
             peer_reachable_again: Notify::new(),
             round_trips: Mutex::default(),

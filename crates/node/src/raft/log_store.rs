@@ -153,8 +153,9 @@ impl LogStore {
         Ok(Self { log, environment, marks, tail: Arc::default(), node })
     }
 
-    /// Sets the node that is told how long each vote took to persist.
+    /// Sets the node that is told of each vote and each membership entry.
     pub(crate) fn set_node(&mut self, node: &Arc<Consensus>) {
+        node.revealed.record_vote(self.marks.lock().vote.map_or(0, |vote| vote.leader_id.term));
         self.node = Arc::downgrade(node);
     }
 
@@ -266,6 +267,7 @@ impl RaftLogStorage<Types> for LogStore {
             durably(|done| self.log.save_vote(bytes, done))
         };
         if let Some(node) = self.node.upgrade() {
+            node.revealed.record_vote(vote.leader_id.term);
             node.report(Event::SavingVote);
         }
         let start = self.environment.clock.monotonic();
@@ -302,6 +304,11 @@ impl RaftLogStorage<Types> for LogStore {
             .map(|entry| {
                 last = Some(entry.log_id());
                 let index = entry.index();
+                if matches!(entry.payload, EntryPayload::Membership(_))
+                    && let Some(node) = self.node.upgrade()
+                {
+                    node.revealed.record_membership(index);
+                }
                 let body = codec::encode_entry(&entry);
                 tail.push(entry);
                 LogEntry { index, body }

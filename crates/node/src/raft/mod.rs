@@ -9,6 +9,7 @@ pub(crate) mod entry;
 pub(crate) mod leader_lease;
 pub(crate) mod log_store;
 pub(crate) mod member;
+pub(crate) mod pair;
 pub(crate) mod peer;
 pub(crate) mod quorum;
 pub(crate) mod replica;

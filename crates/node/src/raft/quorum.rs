@@ -3,6 +3,8 @@
 //! A confirmation requires a quorum to accept appends or heartbeats that were sent after the
 //! request arrived. openraft has a similar check, but must infer which message a response belongs
 //! to. The transport knows that exactly, and records it here. Both checks must pass.
+//!
+//! A follower's request often needs no such round: see [`super::pair`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,12 +14,13 @@ use std::time::Duration;
 use lockkeeper_core::mutation::{Mutation, mutated};
 use openraft::LinearizerOption;
 use openraft::async_runtime::WatchReceiver;
+use openraft::raft::AppendEntriesRequest;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::NodeId;
-use crate::raft::VoteOf;
 use crate::raft::consensus::Consensus;
+use crate::raft::{Types, VoteOf};
 
 /// Identifies an append or a heartbeat that this node has sent. Later messages compare greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,6 +76,12 @@ pub(crate) enum Round {
 }
 
 impl Consensus {
+    /// Assigns an ID to an append or a heartbeat. Call this before writing the message.
+    pub(crate) fn register_append(&self, request: &AppendEntriesRequest<Types>) -> MessageId {
+        self.revealed.record_commit(request.leader_commit.map_or(0, |id| id.index));
+        self.acknowledgements.next_id(&request.vote)
+    }
+
     /// Waits until a quorum has confirmed that this node was still the leader at the time of the
     /// call. Returns a log index that covers both the first entry of this term and every entry
     /// committed before the call. Returns `None` if this node is not the leader, or if no quorum
@@ -108,7 +117,8 @@ impl Consensus {
                     return false;
                 }
                 let voters = metrics.membership_config.membership().get_joint_config();
-                if is_quorum(voters, self.context.config.id, &newest.borrow_and_update(), first) {
+                let own = self.context.config.id;
+                if is_acknowledged(voters, own, &newest.borrow_and_update(), first) {
                     return true;
                 }
             }
@@ -124,21 +134,25 @@ impl Consensus {
     }
 }
 
-/// Returns whether a majority of each voter set has acknowledged the message `first` or a later
-/// message of the same term. There are two voter sets during a membership change. The leader counts
-/// towards the majority of each set that contains it.
-fn is_quorum(
+/// Returns whether a quorum has acknowledged the message `first` or a later message of the same
+/// term. The leader counts towards the majority of each set that contains it.
+fn is_acknowledged(
     voter_sets: &[BTreeSet<NodeId>],
     leader: NodeId,
     newest: &BTreeMap<NodeId, MessageId>,
     first: MessageId,
 ) -> bool {
-    let has_acknowledged = |voter: &&NodeId| {
-        **voter == leader
-            || newest.get(voter).is_some_and(|id| id.term == first.term && *id >= first)
-    };
+    is_quorum(voter_sets, |voter| {
+        voter == leader
+            || newest.get(&voter).is_some_and(|id| id.term == first.term && *id >= first)
+    })
+}
+
+/// Returns whether a majority of each voter set counts. There are two sets during a membership
+/// change.
+pub(super) fn is_quorum(voter_sets: &[BTreeSet<NodeId>], counts: impl Fn(NodeId) -> bool) -> bool {
     let has_majority = |voters: &BTreeSet<NodeId>| {
-        2 * voters.iter().filter(has_acknowledged).count() > voters.len()
+        2 * voters.iter().filter(|voter| counts(**voter)).count() > voters.len()
     };
     !voter_sets.is_empty() && voter_sets.iter().all(has_majority)
 }
@@ -156,7 +170,7 @@ mod tests {
         }
         let sets: Vec<_> = voter_sets.iter().map(|set| set.iter().copied().collect()).collect();
         let newest = acknowledgements.newest.borrow();
-        is_quorum(&sets, 1, &newest, MessageId { term: 3, sequence: 10 })
+        is_acknowledged(&sets, 1, &newest, MessageId { term: 3, sequence: 10 })
     }
 
     #[test]

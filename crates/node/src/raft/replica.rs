@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lockkeeper_core::{Command, EndReason, Event, Reply, SessionId, StateMachine};
+use lockkeeper_core::{Command, EndReason, Event, Opening, Reply, SessionId, StateMachine};
 use tokio::sync::oneshot;
 
 use crate::raft::applier::ApplyHooks;
@@ -115,6 +115,10 @@ impl Replica {
                     | Command::ResumeSession { session, .. }
                     | Command::MoveSession { session, .. },
                     Reply::Done,
+                )
+                | (
+                    Command::OpenAndRequest { opening: Opening { session, .. }, .. },
+                    Reply::Opened { .. },
                 ) = (inner.as_ref().unwrap_or(&decoded.command), &reply)
                 {
                     subscribers.attach(*session, sink);

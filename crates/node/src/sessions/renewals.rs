@@ -17,7 +17,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 
-use crate::commands::link::request_leader;
+use crate::commands::link::{request_leader, witness};
+use crate::commands::rounds;
+use crate::raft::pair::{Attestation, Witness};
 use crate::raft::peer::message::{LeaderRequest, LeaderResponse, RenewedIndexed};
 use crate::raft::quorum::Round;
 use crate::sessions::SessionTracker;
@@ -48,26 +50,27 @@ impl Renewals {
     }
 }
 
-/// Sends renewals to the leader, one round at a time, until the node stops.
+/// Sends renewals to the leader until the node stops.
 pub(crate) async fn run(tracker: Arc<SessionTracker>) {
-    loop {
-        tracker.renewals.requested.notified().await;
-        // Let renewals from the same event loop iteration share the round.
-        tokio::task::yield_now().await;
-        let mut waiting = std::mem::take(&mut *tracker.renewals.waiting.lock());
-        let sessions: Vec<_> = waiting.keys().copied().collect();
-        let requests = sessions.chunks(REPORT_SESSIONS_MAX).map(|part| request(&tracker, part));
-        // Dropping a sender reports that its renewal is not confirmed.
-        let Ok(responses) = timeout(tracker.context.request_timeout(), join_all(requests)).await
-        else {
-            continue;
-        };
-        for RenewedIndexed { index: leader_index, confirmed } in responses {
-            for (session, session_index) in confirmed {
-                for waiter in waiting.remove(&session).into_iter().flatten() {
-                    // The receiver may have been dropped.
-                    let _ = waiter.send(Confirmation { leader_index, session_index });
-                }
+    rounds::run(&tracker.renewals.requested, || serve_waiting(&tracker)).await;
+}
+
+async fn serve_waiting(tracker: &SessionTracker) {
+    // Let renewals from the same event loop iteration share the round.
+    tokio::task::yield_now().await;
+    let mut waiting = std::mem::take(&mut *tracker.renewals.waiting.lock());
+    let sessions: Vec<_> = waiting.keys().copied().collect();
+    let requests = sessions.chunks(REPORT_SESSIONS_MAX).map(|part| request(tracker, part));
+    // Dropping a sender reports that its renewal is not confirmed.
+    let Ok(responses) = timeout(tracker.context.request_timeout(), join_all(requests)).await else {
+        return;
+    };
+
+    for RenewedIndexed { index: leader_index, confirmed } in responses {
+        for (session, session_index) in confirmed {
+            for waiter in waiting.remove(&session).into_iter().flatten() {
+                // The receiver may have been dropped.
+                let _ = waiter.send(Confirmation { leader_index, session_index });
             }
         }
     }
@@ -76,9 +79,17 @@ pub(crate) async fn run(tracker: Arc<SessionTracker>) {
 /// Retries until a leader has renewed `sessions`.
 async fn request(tracker: &SessionTracker, sessions: &[SessionId]) -> RenewedIndexed {
     loop {
-        let request = LeaderRequest::RenewIndexed(sessions.to_vec());
+        let request = match witness(&tracker.proposer) {
+            Some(witness) => LeaderRequest::WitnessedRenewal(witness, sessions.to_vec()),
+            None => LeaderRequest::RenewIndexed(sessions.to_vec()),
+        };
         match request_leader(&tracker.proposer, request).await {
             Some(LeaderResponse::RenewedIndexed(Some(renewed))) => return renewed,
+            Some(LeaderResponse::AttestedRenewal { term, renewed })
+                if tracker.consensus.accepts_attested(term) =>
+            {
+                return renewed;
+            }
             _ => sleep(tracker.context.config.timers.heartbeat).await,
         }
     }
@@ -94,6 +105,34 @@ pub(crate) async fn handle(
     tracker.expiry.renew(sessions, tracker.context.now());
 
     let except = heartbeats::confirm(tracker, sessions, Round::Immediate).await?;
+    report(tracker, sessions, &except)
+}
+
+/// Like [`handle`], but without a quorum round if the follower can complete the confirmation.
+pub(crate) async fn handle_witnessed(
+    tracker: &SessionTracker,
+    witness: Witness,
+    sessions: &[SessionId],
+) -> LeaderResponse {
+    let Some(Attestation { term, index }) = tracker.consensus.attest(witness) else {
+        return LeaderResponse::RenewedIndexed(handle(tracker, sessions).await);
+    };
+    tracker.expiry.renew(sessions, tracker.context.now());
+
+    // Another node may already have applied a revocation.
+    tracker.consensus.applied(index).await;
+    match report(tracker, sessions, &[]) {
+        Some(renewed) => LeaderResponse::AttestedRenewal { term, renewed },
+        None => LeaderResponse::RenewedIndexed(None),
+    }
+}
+
+/// Reports the last change of each session, unless it is in `except`, revoked or ending.
+fn report(
+    tracker: &SessionTracker,
+    sessions: &[SessionId],
+    except: &[SessionId],
+) -> Option<RenewedIndexed> {
     let index = tracker.consensus.replica.lock().applied?.index;
 
     let except: BTreeSet<_> = except.iter().collect();

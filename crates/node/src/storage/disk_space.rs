@@ -201,6 +201,7 @@ pub(crate) fn frees(command: &Command<'_>) -> bool {
         },
         Command::EndSession { .. }
         | Command::ReleaseAndClose { .. }
+        | Command::AbandonOpening { .. }
         | Command::RevokeSession { .. }
         | Command::RevokeHold { .. }
         | Command::Revoke { .. }
@@ -239,6 +240,7 @@ pub(crate) fn frees(command: &Command<'_>) -> bool {
             .chain(&txn.otherwise)
             .all(|op| matches!(op, KeyOp::Delete { .. } | KeyOp::Select(_))),
         Command::OpenSession { .. }
+        | Command::OpenAndRequest { .. }
         | Command::GrantLease { .. }
         | Command::FoundCluster { .. }
         | Command::RaiseRevision { .. }

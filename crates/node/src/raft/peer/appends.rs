@@ -194,7 +194,7 @@ where
             continue;
         };
         window.slots.acquire().await.ok()?.forget();
-        window.sent.lock().push_back(consensus.acknowledgements.next_id(&request.vote));
+        window.sent.lock().push_back(consensus.register_append(&request));
         out.put(|out| codec::encode_append(&request, out));
         let may_defer = notices.may_defer(&request)
             // Without a free slot, the next request would block while this one is deferred.

@@ -9,6 +9,7 @@ use lockkeeper_core::SessionId;
 use serde::{Deserialize, Serialize};
 
 use crate::raft::codec::{AppendedOnce, StoredVote, Transfer, VoteCall, VoteReply};
+use crate::raft::pair::Witness;
 use crate::raft::peer::queries::RoundTrips;
 use crate::storage::disk_space::Shortage;
 use crate::storage::meta::Meta;
@@ -113,6 +114,10 @@ pub(crate) enum LeaderRequest {
     Renew(Removed),
     /// Renews these sessions and confirms them immediately. The response has a log index for each.
     RenewIndexed(Vec<SessionId>),
+    /// Like `ReadIndex`, but the response may be `AttestedIndex`. Requires feature level 5.
+    WitnessedRead(Witness),
+    /// Like `RenewIndexed`, but the response may be `AttestedRenewal`. Requires feature level 5.
+    WitnessedRenewal(Witness, Vec<SessionId>),
 }
 
 /// The response to a [`LeaderRequest`]. `None` means that the node is not the leader or has no
@@ -126,6 +131,16 @@ pub(crate) enum LeaderResponse {
     Change(Option<Result<NodeId, ChangeError>>),
     Renewed(Removed),
     RenewedIndexed(Option<RenewedIndexed>),
+    /// A read index, which is valid if the follower is still in this term.
+    AttestedIndex {
+        term: u64,
+        index: u64,
+    },
+    /// Renewals, which are confirmed if the follower is still in this term.
+    AttestedRenewal {
+        term: u64,
+        renewed: RenewedIndexed,
+    },
 }
 
 /// The outcome of [`LeaderRequest::RenewIndexed`].

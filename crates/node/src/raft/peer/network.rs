@@ -363,7 +363,7 @@ impl RaftNetworkV2<Types> for Peer {
             out.push(APPEND);
             codec::encode_append(&request, out);
         };
-        let message = self.consensus.acknowledgements.next_id(&request.vote);
+        let message = self.consensus.register_append(&request);
         let response = tokio::select! {
             biased;
             response = self.call_with_timeout(&option, write) => response?,
