@@ -11,6 +11,9 @@ use crate::{ErrorDetails, Holder};
 /// The start of every handle.
 pub const HANDLE_PREFIX: &str = "lkh1_";
 
+/// The response header with the start of a handle that a client may create itself.
+pub const HANDLE_START_HEADER: &str = "lockkeeper-handle-start";
+
 /// A request for a handle. The fields describe the client to operators and waiters.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -57,8 +60,10 @@ pub struct Release {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Acquire {
-    /// The handle from `open`.
+    /// The handle from `open`, or one that the client has created.
     pub handle: String,
+    /// Opens a handle that the client has created, in the commit that acquires the lock.
+    pub open: Option<Open>,
     /// The lock name.
     pub name: String,
     /// How long the lock stays held without a renewal, up to the servers' `ttl_max`. The minimum is
@@ -192,8 +197,10 @@ pub struct Observed {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct BeginJob {
-    /// The handle from `open`.
+    /// The handle from `open`, or one that the client has created.
     pub handle: String,
+    /// Opens a handle that the client has created, in the commit that starts a one-time job.
+    pub open: Option<Open>,
     /// The job's key, which is also the name of its lock.
     pub name: String,
     /// How long the lock stays held without a renewal, up to the servers' `ttl_max`. The minimum is

@@ -1,10 +1,30 @@
 //! Converts the failures that a server reports into errors.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use lockkeeper_wire::native::{self, refused};
 
 use crate::error::{Error, LossReason, Refused, RefusedCode};
+
+/// Adds what the holds of a compact page omit.
+pub fn expand_holds(locks: &mut [native::Lock]) {
+    let mut first_holds = HashMap::new();
+    for native::Lock { name, holds, .. } in locks {
+        for hold in holds {
+            if !hold.lock.is_empty() {
+                first_holds.entry(hold.session).or_insert(&*hold);
+                continue;
+            }
+
+            hold.lock.clone_from(name);
+            if let Some(first) = first_holds.get(&hold.session) {
+                hold.owner.clone_from(&first.owner);
+                hold.proven.clone_from(&first.proven);
+            }
+        }
+    }
+}
 
 /// Converts a server's rejection into an [`Error`]. `lock` is the requested lock name, if any.
 pub fn refused(mut refused: native::Refused, lock: String) -> Error {

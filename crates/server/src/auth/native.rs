@@ -84,12 +84,16 @@ pub(crate) fn need(body: &Body) -> (Need<'_>, AuthorizationPoint) {
         | Body::Cancel(_)
         | Body::Confirm(_)
         | Body::EndOnce(_)
+        | Body::ReleaseAndClose(_)
         | Body::StopWatch(_) => (Need::Nothing, Now),
+        // Without the permission, these return nothing.
+        Body::GetOpening(_) | Body::Replay(_) => (Need::Nothing, Now),
+        Body::AbandonOpening(_) => (Need::AnyRight, Now),
         // Only the state machine knows which lock the request refers to.
         Body::BeginOnce(_) | Body::BeginRun(_) | Body::CatchUp(_) | Body::SetSchedule(_) => {
             (Need::Nothing, InLog)
         }
-        Body::OpenSession(_) => (Need::AnyRight, InLog),
+        Body::OpenSession(_) | Body::OpenAndAcquire(_) => (Need::AnyRight, InLog),
         Body::Acquire(acquire) => (Need::On(Right::Write, &acquire.lock), InLog),
         Body::Reenter(reenter) => (Need::On(Right::Write, &reenter.lock), InLog),
 

@@ -10,6 +10,7 @@ use super::{Error, Result, Scan, Scope};
 use crate::auth::Need;
 use crate::lock_view::Locks;
 use crate::lock_view::convert::{self, ListSpace};
+use crate::lock_view::page::PageOptions;
 use crate::net::limits::{LOCK_PATH_BYTES_MAX, SHORT_PAGE_MAX};
 use crate::status::{cluster, jobs};
 
@@ -117,7 +118,8 @@ impl Scope {
                 (page, Some(total))
             } else {
                 let range = (&*filter.prefix, filter.after());
-                (locks.page(range, (filter.count_max, false), is_shown), None)
+                let options = PageOptions { count_max: filter.count_max, ..PageOptions::default() };
+                (locks.page(range, options, is_shown), None)
             };
             (this.with_times(locks, page.locks), page.more, total)
         };

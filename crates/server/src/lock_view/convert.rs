@@ -49,6 +49,15 @@ pub(crate) fn lease_ms(state: &StateMachine, session: SessionId) -> u32 {
 pub(crate) fn hold(hold: &HoldView, state: &StateMachine, now: Stamp) -> wire::Hold {
     wire::Hold {
         lock: hold.lock.to_string(),
+        owner: owner_of(state, hold.session),
+        proven: state.proved_id(hold.session).unwrap_or_default(),
+        ..compact_hold(hold, state, now)
+    }
+}
+
+/// Converts a hold without its lock name and its client.
+fn compact_hold(hold: &HoldView, state: &StateMachine, now: Stamp) -> wire::Hold {
+    wire::Hold {
         session: hold.session.0,
         acquire: hold.number.0,
         token: hold.token.0,
@@ -57,12 +66,24 @@ pub(crate) fn hold(hold: &HoldView, state: &StateMachine, now: Stamp) -> wire::H
         held_ms: now.0.saturating_sub(hold.since.0),
         purpose: hold.purpose.clone(),
         is_revoked: hold.is_revoked || state.is_session_revoked(hold.session),
-        owner: owner_of(state, hold.session),
         ttl_ms: lease_ms(state, hold.session),
-        lease_left_ms: None,
-        znode: String::new(),
-        proven: state.proved_id(hold.session).unwrap_or_default(),
+        ..wire::Hold::default()
     }
+}
+
+/// Converts a lock of a page. Its hold is compact if `is_described` knows its session.
+pub(crate) fn listed_lock(
+    view: &LockView,
+    mut is_described: impl FnMut(SessionId) -> bool,
+    state: &StateMachine,
+    now: Stamp,
+) -> wire::Lock {
+    let convert = |view: &HoldView| match is_described(view.session) {
+        true => compact_hold(view, state, now),
+        false => hold(view, state, now),
+    };
+    let holds = view.holds.iter().map(convert).collect();
+    wire::Lock { holds, ..lock(view, 0, &mut ListSpace::default(), state, now) }
 }
 
 fn waiter(waiter: &WaiterView, state: &StateMachine, now: Stamp) -> wire::Waiter {

@@ -3,8 +3,6 @@
 //! A lock is identified by its protocol and its name. For each protocol, the view needs the lock
 //! names in order, the contenders of one lock, and the entries of one session.
 
-use std::collections::BTreeSet;
-
 use lockkeeper_core::{SessionId, Stamp, StateMachine};
 use lockkeeper_wire::native::{self as wire, lock::Kind};
 
@@ -16,6 +14,7 @@ pub(crate) mod convert;
 pub(crate) mod entries;
 pub(crate) mod event;
 pub(crate) mod keys;
+pub(crate) mod page;
 pub(crate) mod same_name;
 pub(crate) mod znodes;
 
@@ -131,54 +130,5 @@ impl<'a> Locks<'a> {
         keys::add_to(&mut session, space, state);
         consul::add_to(&mut session, space, state, now);
         Some(session)
-    }
-
-    /// Lists up to `count_max` locks in name order, each with its first holder. Locks with the same
-    /// name are always on the same page. `only_awaited` omits the locks without waiters.
-    pub(crate) fn page(
-        self,
-        (prefix, after): (&'a str, Option<&'a str>),
-        (count_max, only_awaited): (usize, bool),
-        is_shown: impl Fn(&str) -> bool,
-    ) -> wire::Locks {
-        let names = |kind| match kind {
-            Kind::Native if only_awaited => {
-                let names = self.state.awaited_locks().map(|name| &**name);
-                let names = names.filter(|name| name.starts_with(prefix) && Some(*name) > after);
-                Box::new(names.collect::<BTreeSet<_>>().into_iter())
-            }
-            _ => self.names(kind, prefix, after),
-        };
-        let mut names = KINDS.map(|kind| (kind, names(kind).peekable()));
-        let (mut page, mut space) = (wire::Locks::default(), ListSpace::default());
-        let mut steps = LOCK_CHILDREN_SCANNED_MAX;
-        while let Some(name) = names.iter_mut().filter_map(|(_, it)| it.peek().copied()).min() {
-            let kinds = names.each_mut().map(|(kind, it)| it.next_if_eq(&name).map(|_| *kind));
-            if !is_shown(name) {
-                page.hidden = true;
-                continue;
-            }
-            let is_wanted = |kind: &Kind| !only_awaited || !self.waiters(*kind, name).is_empty();
-            let kinds = kinds.map(|kind| kind.filter(is_wanted));
-            if kinds.iter().all(Option::is_none) {
-                continue;
-            }
-            page.more = page.locks.len() >= count_max || steps == 0;
-            if page.more {
-                break;
-            }
-            // Only an etcd lock lists its first waiter.
-            let get = |kind| self.get(kind, name, usize::from(kind == Kind::Etcd));
-            let locks: Vec<_> = kinds.into_iter().flatten().filter_map(get).collect();
-            page.more = !locks.iter().all(|lock| space.fits(lock));
-            if page.more {
-                break;
-            }
-            for lock in locks.iter().filter(|lock| lock.kind() != Kind::Native) {
-                steps = steps.saturating_sub((lock.hold_count + lock.waiter_count) as usize);
-            }
-            page.locks.extend(locks);
-        }
-        page
     }
 }

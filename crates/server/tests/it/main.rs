@@ -14,6 +14,7 @@ mod http;
 mod large_responses;
 mod lifecycle;
 mod load;
+mod openings;
 mod sessions;
 mod web;
 mod zookeeper;

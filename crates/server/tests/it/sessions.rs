@@ -196,7 +196,7 @@ fn queries_show_holders_and_waiters() {
 
     let list = |after: &str, count_max| {
         let (prefix, after) = ("deploy/".to_owned(), after.to_owned());
-        RequestBody::ListLocks(wire::ListLocks { prefix, after, count_max, only_awaited: false })
+        RequestBody::ListLocks(wire::ListLocks { prefix, after, count_max, ..Default::default() })
     };
     visitor.request(3, list("", 1));
     let Body::Locks(page) = visitor.response(3) else { panic!("no locks") };

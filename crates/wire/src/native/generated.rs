@@ -11,7 +11,7 @@ pub struct Request {
     pub floor: u64,
     #[prost(
         oneof = "request::Body",
-        tags = "10, 11, 12, 13, 14, 20, 21, 22, 23, 24, 25, 26, 27, 28, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55"
+        tags = "10, 11, 12, 13, 15, 16, 17, 18, 14, 20, 21, 22, 23, 24, 25, 26, 27, 28, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 56, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55"
     )]
     pub body: ::core::option::Option<request::Body>,
 }
@@ -28,6 +28,15 @@ pub mod request {
         Heartbeat(super::Heartbeat),
         #[prost(message, tag = "13")]
         EndSession(super::EndSession),
+        /// These save round trips, and need an Opening from the same cluster.
+        #[prost(message, tag = "15")]
+        GetOpening(super::GetOpening),
+        #[prost(message, tag = "16")]
+        OpenAndAcquire(super::OpenAndAcquire),
+        #[prost(message, tag = "17")]
+        AbandonOpening(super::AbandonOpening),
+        #[prost(message, tag = "18")]
+        ReleaseAndClose(super::ReleaseAndClose),
         /// Authentication, which must precede all other requests.
         #[prost(message, tag = "14")]
         Authenticate(super::Authenticate),
@@ -79,6 +88,10 @@ pub mod request {
         GetOnce(super::GetOnce),
         #[prost(message, tag = "39")]
         ListOnces(super::ListOnces),
+        /// Responds with Once if this request with `begin` would only replay a completed key. Otherwise,
+        /// the response is Done, which proves nothing. The lock is not acquired.
+        #[prost(message, tag = "56")]
+        Replay(super::Acquire),
         /// Administrative requests.
         #[prost(message, tag = "40")]
         Revoke(super::Revoke),
@@ -122,7 +135,7 @@ pub struct Response {
     pub id: u64,
     #[prost(
         oneof = "response::Body",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 40, 41, 50"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 40, 41, 50"
     )]
     pub body: ::core::option::Option<response::Body>,
 }
@@ -149,6 +162,8 @@ pub mod response {
         HeartbeatConfirmed(super::HeartbeatConfirmed),
         #[prost(message, tag = "18")]
         Begun(super::Begun),
+        #[prost(message, tag = "19")]
+        Opening(super::Opening),
         #[prost(message, tag = "20")]
         Lock(super::Lock),
         #[prost(message, tag = "21")]
@@ -382,6 +397,59 @@ pub struct OpenSession {
     /// The client follows the rules of `SessionState.renewal_delay_ms`. A gateway requires this.
     #[prost(bool, tag = "5")]
     pub supports_gateway: bool,
+}
+/// Queries the server's local state. The response is Opening, or Done below feature level 5 and for
+/// a client without an access rule. Older servers respond with BAD_REQUEST.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetOpening {}
+/// Lets the servers recognize a delayed copy of OpenAndAcquire.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Opening {
+    /// The cluster ID, as 16 bytes.
+    #[prost(bytes = "vec", tag = "1")]
+    pub cluster: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+}
+/// Opens a session and executes its first Acquire in one commit. The response is SessionState, which
+/// the response to the Acquire follows. After Refused(UNKNOWN_SESSION), use OpenSession instead.
+///
+/// Send it only once, and never use its session ID with OpenSession. If the connection ends before
+/// the SessionState is sent, the server abandons the opening.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OpenAndAcquire {
+    #[prost(message, optional, tag = "1")]
+    pub open: ::core::option::Option<OpenSession>,
+    /// A recent one.
+    #[prost(message, optional, tag = "2")]
+    pub opening: ::core::option::Option<Opening>,
+    /// The ID of the Acquire, and its low watermark.
+    #[prost(uint64, tag = "3")]
+    pub id: u64,
+    #[prost(message, optional, tag = "4")]
+    pub acquire: ::core::option::Option<Acquire>,
+}
+/// Reverses an OpenAndAcquire that has no response, whether or not it has arrived. It undoes a job's
+/// start, and ends the session. The response is Done or Released.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AbandonOpening {
+    #[prost(fixed64, tag = "1")]
+    pub session: u64,
+    #[prost(bytes = "vec", tag = "2")]
+    pub secret: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "3")]
+    pub acquire: u64,
+}
+/// Releases the only lock of this connection's session, and ends the session in the same commit. The
+/// response is Released, or Done if the lock was not held. No SessionEndedEvent precedes it. It is not
+/// stored, so a retry fails with UNKNOWN_SESSION, and only the key's record then shows the outcome.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReleaseAndClose {
+    #[prost(uint64, tag = "1")]
+    pub acquire: u64,
+    /// An outcome to record first. If it is rejected, the session stays open.
+    #[prost(message, optional, tag = "2")]
+    pub end: ::core::option::Option<EndOnce>,
 }
 /// Binds a live session to this connection and unbinds it from any other connection. The response is
 /// SessionState.
@@ -1686,6 +1754,10 @@ pub struct ListLocks {
     /// Omits the locks without waiters.
     #[prost(bool, tag = "4")]
     pub only_awaited: bool,
+    /// A hold may then have an empty `lock`. Such a hold has the name of its lock, and the `owner` and
+    /// `proven` of its session's first hold on the page.
+    #[prost(bool, tag = "5")]
+    pub compact: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Locks {

@@ -45,6 +45,7 @@ mod error;
 mod identity_sessions;
 mod messages;
 mod once;
+mod opening;
 mod operators;
 mod outbox;
 mod queries;

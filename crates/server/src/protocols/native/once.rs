@@ -73,10 +73,7 @@ impl Requests {
         floor: u64,
         end: &wire::EndOnce,
     ) -> Result<(), ErrorBody> {
-        let Some(outcome) = conversions::end(end) else {
-            let what = "the request must specify the job's outcome: done, not done, or failed";
-            return Err(error::bad_request(what));
-        };
+        let outcome = conversions::end(end).ok_or_else(no_outcome)?;
         let acquire = Number(end.acquire);
         let request = match end.release {
             true => core::Request::EndAndRelease { acquire, end: outcome },
@@ -161,6 +158,10 @@ impl Requests {
             None => self.number(id, floor, request),
         }
     }
+}
+
+pub(super) fn no_outcome() -> ErrorBody {
+    error::bad_request("the request must specify the job's outcome: done, not done, or failed")
 }
 
 /// Builds the error for a key that has no run-once record.

@@ -20,6 +20,7 @@ use super::outbox::{self, Outbox};
 use crate::auth::Caller;
 use crate::lock_view::Locks;
 use crate::lock_view::convert;
+use crate::lock_view::page::PageOptions;
 use crate::net::limits::{
     LISTED_DEFAULT, LISTED_MAX, LOCK_PATH_BYTES_MAX, PAGE_DEFAULT, PAGE_MAX, PAGES_IN_FLIGHT_MAX,
     SHORT_PAGE_MAX, SHORT_RESPONSE_ITEMS_MAX,
@@ -189,7 +190,12 @@ impl Queries {
         let query = move |state: &StateMachine, now| {
             let range = (&*list.prefix, Some(&*list.after).filter(|after| !after.is_empty()));
             let is_shown = |name: &str| caller.may_see(state, name);
-            let page = Locks { state, now }.page(range, (count_max, list.only_awaited), is_shown);
+            let options = PageOptions {
+                count_max,
+                only_awaited: list.only_awaited,
+                is_compact: list.compact,
+            };
+            let page = Locks { state, now }.page(range, options, is_shown);
             let holds = page.locks.iter().flat_map(|lock| &lock.holds);
             let holders = holds.map(|hold| hold.session).collect();
             (page, holders)

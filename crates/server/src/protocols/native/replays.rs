@@ -4,6 +4,7 @@
 //! the read does not confirm the replay, the request is proposed like any other.
 
 use lockkeeper_core::{Begun, Mode, Right, StateMachine};
+use lockkeeper_node::ROUNDS_MAX;
 use lockkeeper_types::once::conversions;
 use lockkeeper_wire::native::{self as wire, response::Body};
 
@@ -26,11 +27,11 @@ const RECORD_BYTES_MAX: usize = 2 << 10;
 /// If no more replays than this share a read, their records may have any size.
 const FEW_REPLAYS: usize = 4;
 
-/// The replays of one connection. All requests that arrive during a read share the next one.
+/// The replays of one connection. The requests that find no free reader share the next read.
 #[derive(Default)]
 pub(super) struct Replays {
     waiting: Vec<Replay>,
-    is_reading: bool,
+    readers: usize,
 }
 
 struct Replay {
@@ -48,15 +49,7 @@ impl Requests {
         floor: u64,
         acquire: wire::Acquire,
     ) -> Result<(), ErrorBody> {
-        let is_one_time =
-            |it: &wire::BeginOnce| it.every_ms == 0 && it.schedule.is_none() && !it.extra;
-        if messages::mode(acquire.mode.as_ref()) != Mode::Exclusive
-            || !acquire.begin.as_ref().is_some_and(is_one_time)
-        {
-            return Err(error::bad_request(
-                "`begin` requires the exclusive mode and a one-time job",
-            ));
-        }
+        check_job(&acquire)?;
         self.bound_session()?;
         let is_likely = self.node.query(|state, _| is_replay(state, &acquire))
             && self.replays.lock().waiting.len() < WAITING_MAX;
@@ -65,16 +58,55 @@ impl Requests {
             return self.propose_acquire(id, floor, &acquire);
         };
         let mut replays = self.replays.lock();
-        if !replays.is_reading {
+        // A reader that has not started yet will take the requests that already wait.
+        if replays.readers == 0 || (replays.waiting.is_empty() && replays.readers < ROUNDS_MAX) {
             let this = self.clone();
-            self.spawn_responder(id, async move {
+            let spawned = self.spawn_responder(id, async move {
                 this.serve_replays().await;
                 Ok(())
-            })?;
-            replays.is_reading = true;
+            });
+            match spawned {
+                Ok(()) => replays.readers += 1,
+                Err(error) if replays.readers == 0 => return Err(error),
+                Err(_) => {}
+            }
         }
         replays.waiting.push(Replay { id, floor, acquire, _memory: memory });
         Ok(())
+    }
+
+    /// Replays a completed key for a client that has no session, or tells it to acquire the lock.
+    pub(super) fn replay_without_session(
+        &self,
+        id: u64,
+        acquire: wire::Acquire,
+    ) -> Result<(), ErrorBody> {
+        check_job(&acquire)?;
+        let this = self.clone();
+        self.spawn_responder(id, async move {
+            let is_likely = this.node.query(|state, _| this.may_replay(state, &acquire));
+            let is_current = is_likely && this.node.read_index().await.is_ok();
+            if is_current && !this.outbox.has_capacity(RESPONSE_BACKLOG_BYTES_MAX).await {
+                return Ok(());
+            }
+
+            let record = is_current.then(|| this.replayed_record(&acquire)).flatten();
+            this.outbox.respond(id, record.map_or(Body::Done(wire::Done {}), Body::Once));
+            Ok(())
+        })
+    }
+
+    fn may_replay(&self, state: &StateMachine, acquire: &wire::Acquire) -> bool {
+        let need = Need::On(Right::Write, &acquire.lock);
+        self.outbox.caller().check(state, need).is_ok() && is_replay(state, acquire)
+    }
+
+    fn replayed_record(&self, acquire: &wire::Acquire) -> Option<wire::Once> {
+        self.node.query(|state, newest| {
+            let (now, caller) = (self.queries.now(newest), self.outbox.caller());
+            self.may_replay(state, acquire)
+                .then(|| jobs::with_output(state, &acquire.lock, now, caller))?
+        })
     }
 
     /// Serves the waiting replays until none is left.
@@ -82,7 +114,7 @@ impl Requests {
         loop {
             let batch = {
                 let mut replays = self.replays.lock();
-                replays.is_reading = !replays.waiting.is_empty();
+                replays.readers -= usize::from(replays.waiting.is_empty());
                 std::mem::take(&mut replays.waiting)
             };
             if batch.is_empty() {
@@ -105,14 +137,9 @@ impl Requests {
     /// Responds to a request after a linearizable read, or proposes it.
     fn replay(&self, replay: &Replay, are_few: bool) -> Result<(), ErrorBody> {
         let Replay { id, floor, acquire, .. } = replay;
-        let (caller, name) = (self.outbox.caller(), &acquire.lock);
-        let record = self.node.query(|state, newest| {
-            let is_allowed = caller.check(state, Need::On(Right::Write, name)).is_ok();
-            let is_confirmed = is_allowed && is_replay(state, acquire);
-            is_confirmed
-                .then(|| jobs::with_output(state, name, self.queries.now(newest), caller))?
-        });
-        let Some(record) = record else { return self.propose_acquire(*id, *floor, acquire) };
+        let Some(record) = self.replayed_record(acquire) else {
+            return self.propose_acquire(*id, *floor, acquire);
+        };
         let may_be_large = are_few && self.outbox.has_shared_capacity();
         let fits = |body: &Body| may_be_large || body.encoded_len() <= RECORD_BYTES_MAX;
         let body = Some(Body::Once(record)).filter(fits);
@@ -120,6 +147,16 @@ impl Requests {
             .respond(*id, body.unwrap_or_else(|| Body::Begun(conversions::begun(&Begun::Done))));
         Ok(())
     }
+}
+
+/// Checks the job that an acquire request starts, if there is one.
+pub(super) fn check_job(acquire: &wire::Acquire) -> Result<(), ErrorBody> {
+    let Some(begin) = &acquire.begin else { return Ok(()) };
+    let is_one_time = begin.every_ms == 0 && begin.schedule.is_none() && !begin.extra;
+    if !is_one_time || messages::mode(acquire.mode.as_ref()) != Mode::Exclusive {
+        return Err(error::bad_request("`begin` requires the exclusive mode and a one-time job"));
+    }
+    Ok(())
 }
 
 fn is_replay(state: &StateMachine, acquire: &wire::Acquire) -> bool {

@@ -89,6 +89,9 @@ impl Requests {
     pub(super) fn disconnect(&self) {
         self.outbox.discard();
         self.node.detach(&self.sink);
+        if let Some(opening) = self.outbox.take_unanswered() {
+            opening.abandon(self.node.clone());
+        }
     }
 
     /// Tells the node that the client has sent frames. This activity keeps the session alive.
@@ -112,7 +115,12 @@ impl Requests {
             return Ok(());
         }
         if self.defers_to_etcd_auth && self.node.query(|state, _| state.key_users().are_checked()) {
-            return Err(self.deny(ETCD_AUTH_REQUIRED));
+            // These only prepare a request, whose denial is recorded.
+            let is_optional = matches!(body, RequestBody::GetOpening(_) | RequestBody::Replay(_));
+            return Err(match is_optional {
+                true => error::not_allowed(ETCD_AUTH_REQUIRED),
+                false => self.deny(ETCD_AUTH_REQUIRED),
+            });
         }
         let (need, authorization) = auth::need(&body);
         if authorization == AuthorizationPoint::AfterRead && caller.is_checked() {
@@ -199,6 +207,13 @@ impl Requests {
             RequestBody::OpenSession(open) => self.open(id, &open),
             RequestBody::ResumeSession(resume) => self.resume(id, &resume),
             RequestBody::EndSession(end) => self.end(id, &end),
+            RequestBody::GetOpening(_) => {
+                self.outbox.respond(id, self.opening());
+                Ok(())
+            }
+            RequestBody::OpenAndAcquire(open) => self.open_and_acquire(id, &open),
+            RequestBody::AbandonOpening(abandon) => self.abandon_opening(id, &abandon),
+            RequestBody::ReleaseAndClose(release) => self.release_and_close(id, &release),
 
             RequestBody::Confirm(wire::Confirm { acquire }) => {
                 let session = self.bound_session()?;
@@ -221,6 +236,7 @@ impl Requests {
             RequestBody::GetOnce(get) => {
                 self.spawn_responder(id, self.queries.clone().get_once(id, get))
             }
+            RequestBody::Replay(acquire) => self.replay_without_session(id, acquire),
             RequestBody::ListOnces(list) => {
                 self.spawn_responder(id, self.queries.clone().list_onces(id, list))
             }
@@ -276,9 +292,7 @@ impl Requests {
     // ------------------------------------------------------------ numbered requests
 
     fn acquire(&self, id: u64, floor: u64, acquire: wire::Acquire) -> Result<(), ErrorBody> {
-        check_name(&acquire.lock)?;
-        let subject = Subject { lock: Some(&acquire.lock), number: id, ..Subject::default() };
-        check_bytes(&acquire.purpose, PURPOSE_BYTES_MAX, Limit::PurposeBytes, subject)?;
+        check_acquire(id, &acquire)?;
         match acquire.begin {
             Some(_) => self.acquire_for_job(id, floor, acquire),
             None => self.propose_acquire(id, floor, &acquire),
@@ -291,18 +305,22 @@ impl Requests {
         floor: u64,
         acquire: &wire::Acquire,
     ) -> Result<(), ErrorBody> {
-        let wire::Acquire { ref lock, ref mode, wait, ref purpose, ref begin } = *acquire;
-        if !wait && let Some(why) = self.node.silence() {
-            let subject = Subject { lock: Some(lock), number: id, ..Subject::default() };
+        self.check_grace_period(id, acquire)?;
+        self.numbered_lock_request(id, floor, &acquire.lock, acquire_request(acquire))
+    }
+
+    pub(super) fn check_grace_period(
+        &self,
+        id: u64,
+        acquire: &wire::Acquire,
+    ) -> Result<(), ErrorBody> {
+        if !acquire.wait
+            && let Some(why) = self.node.silence()
+        {
+            let subject = Subject { lock: Some(&acquire.lock), number: id, ..Subject::default() };
             return Err(error::in_grace_period(subject, &why));
         }
-        let request = match begin.as_ref().map(conversions::parameters) {
-            Some(begin) => core::Request::AcquireAndBegin { lock, wait, purpose, begin },
-            None => {
-                core::Request::Acquire { lock, mode: messages::mode(mode.as_ref()), wait, purpose }
-            }
-        };
-        self.numbered_lock_request(id, floor, lock, request)
+        Ok(())
     }
 
     pub(super) fn numbered_lock_request(
@@ -369,6 +387,17 @@ impl Requests {
     }
 
     fn open(&self, id: u64, open: &wire::OpenSession) -> Result<(), ErrorBody> {
+        let (session, secret, owner) = self.check_open(id, open)?;
+        let command = Command::OpenSession { session, secret, ttl_ms: open.ttl_ms, owner };
+        self.propose(id, Target::Open(session, None), &command)
+    }
+
+    /// Validates a request to open a session, and returns its parts.
+    pub(super) fn check_open<'a>(
+        &self,
+        id: u64,
+        open: &'a wire::OpenSession,
+    ) -> Result<(SessionId, Secret, core::OwnerRef<'a>), ErrorBody> {
         let session = session_id(open.session)?;
         if let Some(other) = self.outbox.live_session().filter(|other| *other != session) {
             return Err(already_bound(other));
@@ -384,8 +413,7 @@ impl Requests {
         if *self.node.cut_off().borrow() {
             return Err(error::unavailable(&Unavailable::CutOff));
         }
-        let command = Command::OpenSession { session, secret, ttl_ms: open.ttl_ms, owner };
-        self.propose(id, Target::Open(session), &command)
+        Ok((session, secret, owner))
     }
 
     fn resume(&self, id: u64, resume: &wire::ResumeSession) -> Result<(), ErrorBody> {
@@ -553,19 +581,33 @@ fn name_too_long(what: &str) -> ErrorBody {
 
 /// Validates a session ID. 0 is never valid, because some requests use it to mean the connection's
 /// own session.
-fn session_id(id: u64) -> Result<SessionId, ErrorBody> {
+pub(super) fn session_id(id: u64) -> Result<SessionId, ErrorBody> {
     if id == 0 {
         return Err(bad_request("a session ID must be a random, non-zero 64-bit value"));
     }
     Ok(SessionId(id))
 }
 
-fn secret(bytes: &[u8]) -> Result<Secret, ErrorBody> {
+pub(super) fn secret(bytes: &[u8]) -> Result<Secret, ErrorBody> {
     let secret = bytes.try_into().map_err(|_| {
         let length = bytes.len();
         bad_request(&format!("a session secret must be exactly 16 bytes, not {length}"))
     })?;
     Ok(Secret(secret))
+}
+
+pub(super) fn check_acquire(id: u64, acquire: &wire::Acquire) -> Result<(), ErrorBody> {
+    check_name(&acquire.lock)?;
+    let subject = Subject { lock: Some(&acquire.lock), number: id, ..Subject::default() };
+    check_bytes(&acquire.purpose, PURPOSE_BYTES_MAX, Limit::PurposeBytes, subject)
+}
+
+pub(super) fn acquire_request(acquire: &wire::Acquire) -> core::Request<'_> {
+    let wire::Acquire { ref lock, ref mode, wait, ref purpose, ref begin } = *acquire;
+    match begin.as_ref().map(conversions::parameters) {
+        Some(begin) => core::Request::AcquireAndBegin { lock, wait, purpose, begin },
+        None => core::Request::Acquire { lock, mode: messages::mode(mode.as_ref()), wait, purpose },
+    }
 }
 
 /// Rejects an overlong lock name before it reaches the log. The state machine performs the

@@ -1,11 +1,13 @@
 //! Creates, verifies and ends handles.
 
+use std::collections::BTreeMap;
+
 use hyper::StatusCode;
 use lockkeeper_api::DETACHED_LABEL;
 use lockkeeper_api::detached::{self as api, HANDLE_PREFIX};
 use lockkeeper_core::{
-    Command, End, LABELS_MAX, Limit, Number, OldCluster, OwnerRef, Refusal, Reply, Request, Secret,
-    SessionId, SessionView, StateMachine,
+    ClusterId, Command, End, LABELS_MAX, Limit, Number, OldCluster, OwnerRef, Refusal, Reply,
+    Request, Revision, Secret, Seen, SessionId, SessionView, StateMachine,
 };
 
 use super::{ACQUIRE, Call, Result, UNDO, WAITER_TTL_MS};
@@ -25,6 +27,13 @@ pub(super) struct Handle {
     cluster: u32,
     pub(super) session: SessionId,
     pub(super) secret: Secret,
+    /// What the client had read when it created the handle itself.
+    pub(super) seen: Option<Seen>,
+}
+
+/// Returns the text to which a client appends a random session ID and secret.
+pub(super) fn start_text(Seen { cluster, revision }: Seen) -> String {
+    format!("{HANDLE_PREFIX}{:08x}{:024x}{:016x}", cluster.0 as u32, cluster.0 >> 32, revision.0)
 }
 
 impl Handle {
@@ -32,18 +41,38 @@ impl Handle {
         let parse = || {
             let bytes = hex::decode(text.trim().strip_prefix(HANDLE_PREFIX)?).ok()?;
             let (cluster, rest) = bytes.split_first_chunk()?;
-            let (session, secret) = rest.split_first_chunk()?;
-            let cluster = u32::from_be_bytes(*cluster);
-            let session = SessionId(u64::from_be_bytes(*session));
-            Some(Self { cluster, session, secret: Secret(secret.try_into().ok()?) })
+            let (rest, secret) = rest.split_last_chunk()?;
+            let (rest, session) = rest.split_last_chunk()?;
+            let seen = match rest.split_last_chunk() {
+                Some((high, revision)) => {
+                    let id = u128::from_be_bytes([high, cluster].concat().try_into().ok()?);
+                    let revision = Revision(u64::from_be_bytes(*revision));
+                    Some(Seen { cluster: ClusterId(id), revision })
+                }
+                None => rest.is_empty().then_some(None)?,
+            };
+
+            let session = Some(SessionId(u64::from_be_bytes(*session)))
+                .filter(|id| id.0 != 0 || seen.is_none())?;
+            Some(Self {
+                cluster: u32::from_be_bytes(*cluster),
+                session,
+                secret: Secret(*secret),
+                seen,
+            })
         };
         Ok(parse()
             .ok_or_else(|| Error::bad_request("the handle is not one that `open` returned"))?)
     }
 
     fn text(&self) -> String {
-        let Self { cluster, session, secret } = self;
+        let Self { cluster, session, secret, .. } = self;
         format!("{HANDLE_PREFIX}{cluster:08x}{:016x}{}", session.0, hex::encode(secret.0))
+    }
+
+    /// Returns whether the client has created this handle for the cluster of `state`.
+    pub(super) fn is_of(&self, state: &StateMachine) -> bool {
+        self.seen.zip(state.seen()).is_some_and(|(own, now)| own.cluster == now.cluster)
     }
 
     /// Builds a request. The constant floor keeps all replies for as long as the session lives.
@@ -72,33 +101,41 @@ fn cluster_of(state: &StateMachine) -> u32 {
 }
 
 impl Call<'_> {
-    pub(super) async fn open(&self, owner: api::Open) -> Result<api::Handle> {
+    pub(super) async fn open(&self, open: api::Open) -> Result<api::Handle> {
         self.authorize(Need::AnyRight).await?;
         let [id, high, low] = [(); 3].map(|()| self.server.random.next_u64());
         let secret = Secret((u128::from(high) << 64 | u128::from(low)).to_be_bytes());
-        let api::Open { host, pid, user, program, mut labels, ttl_ms } = owner;
-        let (label, ttl_ms) = match ttl_ms {
-            Some(ttl_ms) => (ATTENDED_LABEL, self.check_ttl(ttl_ms, TTL_MS_MIN)?),
-            None => (DETACHED_LABEL, self.server.ttl_ms_max),
-        };
-        let (session, ttl_ms) = (SessionId(id.max(1)), ttl_ms.min(WAITER_TTL_MS));
-        labels.remove(DETACHED_LABEL);
-        labels.insert(label.to_owned(), "true".to_owned());
-        if labels.len() > LABELS_MAX {
-            let limit = Refusal::LimitReached { limit: Limit::Labels, max: LABELS_MAX as u64 - 1 };
-            return Err(self.refused(&limit, None));
-        }
-        let labels = labels.iter().map(|(key, value)| (&**key, &**value)).collect();
-        let owner =
-            OwnerRef { host: &host, pid, user: &user, program: &program, purpose: "", labels };
+        let session = SessionId(id.max(1));
+        let (owner, ttl_ms) = self.describe(&open)?;
         match self.execute_checked(&Command::OpenSession { session, secret, ttl_ms, owner }).await?
         {
             Reply::Refused(refusal) => Err(self.refused(&refusal, None)),
             _ => {
                 let cluster = self.state(cluster_of);
-                Ok(api::Handle { handle: Handle { cluster, session, secret }.text() })
+                Ok(api::Handle { handle: Handle { cluster, session, secret, seen: None }.text() })
             }
         }
+    }
+
+    /// Returns the owner of a new session, and its TTL until its lock is granted.
+    pub(super) fn describe<'a>(&self, open: &'a api::Open) -> Result<(OwnerRef<'a>, u32)> {
+        let api::Open { ref host, pid, ref user, ref program, ref labels, ttl_ms } = *open;
+        let (label, ttl_ms) = match ttl_ms {
+            Some(ttl_ms) => (ATTENDED_LABEL, self.check_ttl(ttl_ms, TTL_MS_MIN)?),
+            None => (DETACHED_LABEL, self.server.ttl_ms_max),
+        };
+
+        let mut labels: BTreeMap<_, _> =
+            labels.iter().map(|(key, value)| (&**key, &**value)).collect();
+        labels.remove(DETACHED_LABEL);
+        labels.insert(label, "true");
+        if labels.len() > LABELS_MAX {
+            let limit = Refusal::LimitReached { limit: Limit::Labels, max: LABELS_MAX as u64 - 1 };
+            return Err(self.refused(&limit, None));
+        }
+
+        let labels = labels.into_iter().collect();
+        Ok((OwnerRef { host, pid, user, program, purpose: "", labels }, ttl_ms.min(WAITER_TTL_MS)))
     }
 
     /// Checks a TTL against the server's maximum and `min`.
@@ -124,7 +161,7 @@ impl Call<'_> {
     pub(super) async fn release(&self, request: &api::Release) -> Result<api::Released> {
         let handle = Handle::parse(&request.handle)?;
         if self.session(&handle).await?.is_none() {
-            return Ok(api::Released { was_held: false });
+            return Ok(api::Released { was_held: self.abandon(&handle).await? });
         }
         let was_held = request.undo == Some(true) && self.undo(&handle).await?;
         Ok(api::Released { was_held: self.close(&handle).await? || was_held })
@@ -177,7 +214,11 @@ impl Call<'_> {
         Err(Error::bad_request(what).advise(advice).into())
     }
 
-    fn verify(&self, state: &StateMachine, handle: &Handle) -> Result<Option<SessionView>> {
+    pub(super) fn verify(
+        &self,
+        state: &StateMachine,
+        handle: &Handle,
+    ) -> Result<Option<SessionView>> {
         let id = handle.session;
         let Some(has_secret) = state.authenticate(id, &handle.secret) else { return Ok(None) };
         let is_handle =

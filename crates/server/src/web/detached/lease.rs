@@ -62,11 +62,14 @@ impl Call<'_> {
     /// Renews a session whose TTL is `ttl_ms` in this server's state. If a quorum confirms that,
     /// returns how long the session lives after the call's arrival, in milliseconds.
     pub(super) async fn renew_session(&self, handle: &Handle, ttl_ms: u32) -> Option<u64> {
-        let (elapsed_ms, ttl_ms) = (millis(self.arrived.elapsed()), u64::from(ttl_ms));
-        // The native clients have the same margin for clock drift.
-        let valid_ms = elapsed_ms + ttl_ms - (ttl_ms / 50 + 10);
+        let valid_ms = millis(self.arrived.elapsed()) + validity_ms(ttl_ms);
         self.node.renew_with_current_ttl(handle.session).await.then_some(valid_ms)
     }
+}
+
+/// Subtracts the margin for clock drift, which the native clients have too.
+pub(super) fn validity_ms(ttl_ms: u32) -> u64 {
+    u64::from(ttl_ms.saturating_sub(ttl_ms / 50 + 10))
 }
 
 fn granted(hold: &HoldView, valid_ms: u64) -> api::Granted {

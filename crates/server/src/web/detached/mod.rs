@@ -6,7 +6,7 @@
 //!
 //! # Guarantees
 //!
-//! - Only `open` creates a session, so a delayed call cannot acquire a released lock again.
+//! - A handle is opened at most once, so a delayed call cannot acquire a released lock again.
 //! - A session keeps a short TTL until its lock is granted, so an abandoned waiter blocks briefly.
 //! - Only the arrival of a request shows that the caller of an attended handle is alive. A call
 //!   that has waited in the queue therefore changes nothing afterwards.
@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
+use lockkeeper_api::detached::HANDLE_START_HEADER;
 use lockkeeper_core::{Command, Number, Refusal, Reply, StateMachine};
 use lockkeeper_node::{ClientConnection, Clock, NodeHandle, Random, Unavailable};
 use serde::Serialize;
@@ -35,6 +36,7 @@ mod handle;
 mod lease;
 mod observe;
 mod once;
+mod opening;
 mod outcome;
 mod queue;
 mod resolution;
@@ -146,7 +148,14 @@ impl Detached {
         let call = Call { server: self, node, caller, connection, arrived, body_bytes, is_batch };
         let response = timeout(CALL_MAX, call.serve(route, request)).await;
         let response = response.unwrap_or_else(|_| Err(Unavailable::Unknown.into()));
-        response.unwrap_or_else(|failure| failure.into_response(request))
+        let response = response.unwrap_or_else(|failure| failure.into_response(request));
+
+        match call.state(|state| {
+            state.seen().filter(|_| call.caller.check(state, Need::AnyRight).is_ok())
+        }) {
+            Some(seen) => response.with(HANDLE_START_HEADER, handle::start_text(seen)),
+            None => response,
+        }
     }
 }
 

@@ -66,19 +66,22 @@ impl Call<'_> {
         let input = digest_of(job.input.as_ref())?;
         let mut begin = self.parameters(job, &input)?;
         let knowledge = Knowledge::of(job)?;
-        let Some(session) = self.session(&handle).await? else {
-            return self.repeat_replay(job, &begin).await;
-        };
-        if lock_of(&session).is_some() {
-            progress(&session, &wanted).map(drop)?;
+        let session = self.session_unless_new(&handle, job.open.as_ref()).await?;
+        match &session {
+            None if job.open.is_none() => return self.repeat_replay(job, &begin).await,
+            Some(session) if lock_of(session).is_some() => progress(session, &wanted).map(drop)?,
+            _ => {}
         }
         if job.schedule.is_none()
             && let Some(replay) = self.replay(name, &begin).await?
         {
-            return self.close(&handle).await.map(|_| replay);
+            if session.is_some() {
+                self.close(&handle).await?;
+            }
+            return Ok(replay);
         }
         self.check_resolver(&handle, job).await?;
-        let opened = session.opened;
+        let opened = session.as_ref().map_or(begin.schedule.now, |session| session.opened);
         // Every repetition of the call must belong to the same scheduled time or interval.
         begin.schedule.asked = job.called_at_ms.map_or(opened, Stamp);
         let schedule = self.schedule(job, begin.schedule.asked).await?;
@@ -86,7 +89,7 @@ impl Call<'_> {
         // neither be rejected for its clock, nor find a handle that has outlived its outcome.
         let is_one_time = schedule.is_none() && job.every_ms.is_none();
         wanted.begin = is_one_time.then_some(begin);
-        let mut grant = match self.wait_for_grant(&handle, session, &wanted).await {
+        let mut grant = match self.obtain(&handle, session, job.open.as_ref(), &wanted).await {
             Err(failure) if failure.is_lost() && self.local_session(&handle).is_err() => {
                 return self.repeat_replay(job, &begin).await;
             }
@@ -123,6 +126,10 @@ impl Call<'_> {
         }
         if job.schedule.is_some() && job.every_ms.is_some() {
             return Err(Error::bad_request("a job cannot have both every_ms and a schedule").into());
+        }
+        // The clock check of a recurring job needs a handle from before the request was sent.
+        if job.open.is_some() && (job.schedule.is_some() || job.every_ms.is_some()) {
+            return Err(Error::bad_request("a recurring job needs a handle from open").into());
         }
         if job.schedule.is_none() && (job.start_delay_ms.is_some() || job.self_repairing) {
             let what = "start_delay_ms and self_repairing require a schedule";

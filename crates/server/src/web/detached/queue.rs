@@ -15,6 +15,7 @@ use lockkeeper_types::views::HolderInfo;
 use tokio::time::{Instant, sleep_until};
 
 use super::handle::{Handle, is_attended, lock_of};
+use super::lease::validity_ms;
 use super::{ACQUIRE, Call, Failure, Result, WAITER_TTL_MS};
 use crate::auth::Need;
 use crate::inspect::Error;
@@ -51,6 +52,11 @@ pub(super) struct Grant {
 }
 
 impl Grant {
+    /// Describes a lock whose lease has started after the call arrived.
+    pub(super) fn fresh(token: Token, ttl_ms: u32, begun: Option<Begun>) -> Self {
+        Self { token, ttl_ms, valid_ms: Some(validity_ms(ttl_ms)), begun, may_be_abandoned: false }
+    }
+
     /// Fails if the caller may have died while the call was waiting.
     pub(super) fn require_live_caller(&self) -> Result<()> {
         if self.may_be_abandoned { Err(Failure::turn_has_come()) } else { Ok(()) }
@@ -69,8 +75,8 @@ impl Call<'_> {
         let (handle, wanted) =
             (Handle::parse(handle)?, Wanted { name, mode, purpose, ttl_ms, wait_ms, begin: None });
         self.admit(&wanted).await?;
-        let session = self.session(&handle).await?.ok_or_else(Failure::lost)?;
-        let grant = self.wait_for_grant(&handle, session, &wanted).await?;
+        let session = self.session_unless_new(&handle, request.open.as_ref()).await?;
+        let grant = self.obtain(&handle, session, request.open.as_ref(), &wanted).await?;
         self.start_lease(&handle, &grant).await
     }
 
@@ -131,7 +137,9 @@ impl Call<'_> {
             if lacks_memory && self.holder(wanted.name).is_some() {
                 return Err(out_of_memory());
             }
-            begun = self.enqueue(handle, wanted).await?;
+            let command = handle.request(ACQUIRE, self.first_request(wanted)?);
+            let reply = self.execute_checked(&command).await?;
+            begun = self.accept_first_reply(handle, wanted, reply).await?;
             session = self.local_session(handle)?;
         }
         if let Ok(token) = progress(&session, wanted)? {
@@ -173,17 +181,27 @@ impl Call<'_> {
         }
     }
 
-    async fn enqueue(&self, handle: &Handle, wanted: &Wanted<'_>) -> Result<Option<Begun>> {
+    pub(super) fn first_request<'a>(&self, wanted: &Wanted<'a>) -> Result<Request<'a>> {
         let (Wanted { name: lock, mode, purpose, .. }, wait) = (*wanted, wanted.wait_ms > 0);
         if !wait && let Some(why) = self.node.silence() {
             let status = StatusCode::SERVICE_UNAVAILABLE;
             return Err(Error::new(status, "LK-SILENT", why.to_string()).into());
         }
-        let request = match wanted.begin {
+        Ok(match wanted.begin {
             Some(begin) => Request::AcquireAndBegin { lock, wait, purpose, begin },
             None => Request::Acquire { lock, mode, wait, purpose },
-        };
-        let failure = match self.execute_checked(&handle.request(ACQUIRE, request)).await? {
+        })
+    }
+
+    /// Returns the reply to [`Wanted::begin`], or ends the handle after a rejection.
+    pub(super) async fn accept_first_reply(
+        &self,
+        handle: &Handle,
+        wanted: &Wanted<'_>,
+        reply: Reply,
+    ) -> Result<Option<Begun>> {
+        let lock = wanted.name;
+        let failure = match reply {
             Reply::GrantedAndBegun { begun, .. } => return Ok(Some(begun)),
             // The job has just completed.
             Reply::Begun(_) => Failure::lost(),

@@ -11,6 +11,7 @@ use lockkeeper_wire::native::{
 
 use super::{Scopes, SecuredServer, compare, table};
 use crate::harness::{Client, LONG_TTL_MS, SECRET, acquire, fresh_id, open, resume};
+use crate::openings::{self, UNNUMBERED, open_and_acquire, opening_of_another_cluster};
 
 const SCOPES: Scopes = Scopes { itself: "a/b", parent: "a", child: "a/b/c", sibling: "a/b2" };
 
@@ -69,6 +70,30 @@ fn session_secret_is_rejected_from_a_different_client_identity() {
     assert!(matches!(own.response(3), Body::Released(_)), "the session must still hold its lock");
 }
 
+#[test]
+fn reader_can_neither_acquire_nor_replay_with_its_first_request() {
+    let mut secured = SecuredServer::start();
+    secured.allow_only(Some((wire::Right::Write, "a")));
+    let mut writer = logged_in(&secured);
+    let opening = openings::await_opening(&mut writer);
+    let job = open_and_acquire(&opening, fresh_id(), true);
+    let RequestBody::OpenAndAcquire(parts) = job.clone() else { unreachable!() };
+    let replay = RequestBody::Replay(parts.acquire.unwrap());
+
+    let mut holder = openings::holder(logged_in(&secured), job);
+    let output = wire::Output { result: b"secret".to_vec(), errors: Vec::new() };
+    holder.request(2, openings::release_and_close(Some(wire::end_once::End::Done(output))));
+    assert!(matches!(holder.response(2), Body::Released(_)));
+    assert!(matches!(writer.call_with_retry(2, &replay), Body::Once(_)));
+
+    secured.allow_only(Some((wire::Right::Read, "a")));
+    let mut reader = logged_in(&secured);
+    assert_eq!(reader.call_with_retry(2, &replay), Body::Done(wire::Done {}));
+    reader.request(UNNUMBERED, open_and_acquire(&opening, fresh_id(), false));
+    reader.session_state(UNNUMBERED);
+    assert_eq!(reader.rejection(1).code(), Code::NotAllowed);
+}
+
 /// Returns the names of all requests in `native.proto`. Two fields may share a message type, so
 /// the name is that of the field, in camel case.
 fn requests() -> Vec<String> {
@@ -97,7 +122,7 @@ fn logged_in(secured: &SecuredServer) -> Client {
 
 fn is_allowed(secured: &SecuredServer, own: &HeldLock, request: &str) -> bool {
     let mut client = logged_in(secured);
-    if request != "OpenSession" {
+    if !request.starts_with("Open") {
         let id = fresh_id();
         client.request(id, resume(own.session, &SECRET));
         client.session_state(id);
@@ -128,6 +153,19 @@ fn example(request: &str, secured: &SecuredServer, own: &HeldLock) -> RequestBod
             let secret = SECRET.to_vec();
             RequestBody::EndSession(wire::EndSession { session: UNKNOWN, secret })
         }
+        "GetOpening" => RequestBody::GetOpening(wire::GetOpening {}),
+        // The row shows what the session needs. The acquire has its own response.
+        "OpenAndAcquire" => open_and_acquire(&opening_of_another_cluster(), fresh_id(), false),
+        "AbandonOpening" => RequestBody::AbandonOpening(wire::AbandonOpening {
+            session: UNKNOWN,
+            secret: SECRET.to_vec(),
+            acquire: 1,
+        }),
+        "ReleaseAndClose" => {
+            let end = Some(wire::EndOnce::default());
+            RequestBody::ReleaseAndClose(wire::ReleaseAndClose { acquire: UNKNOWN, end })
+        }
+        "Replay" => RequestBody::Replay(wire::Acquire { lock, ..Default::default() }),
         "Authenticate" => {
             RequestBody::Authenticate(wire::Authenticate { token: secured.token.clone() })
         }

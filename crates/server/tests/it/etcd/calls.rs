@@ -275,7 +275,13 @@ async fn etcd_locks_are_listed_in_name_order_across_pages() {
             let mut names = Vec::<String>::new();
             loop {
                 let (id, after) = (ids.next().unwrap(), names.last().cloned().unwrap_or_default());
-                let query = ListLocks { prefix: prefix.into(), after, count_max: 1, only_awaited };
+                let query = ListLocks {
+                    prefix: prefix.into(),
+                    after,
+                    count_max: 1,
+                    only_awaited,
+                    compact: false,
+                };
                 native.request(id, request::Body::ListLocks(query));
                 let response::Body::Locks(page) = native.response(id) else { panic!("no locks") };
                 names.extend(page.locks.into_iter().map(|lock| lock.name));

@@ -26,7 +26,7 @@ impl Operator<'_> {
 
     fn locks(&self, prefix: &str, after: &str, count_max: u32) -> wire::Locks {
         let (prefix, after) = (prefix.to_owned(), after.to_owned());
-        let query = wire::ListLocks { prefix, after, count_max, only_awaited: false };
+        let query = wire::ListLocks { prefix, after, count_max, ..Default::default() };
         let Body::Locks(locks) = self.call(RequestBody::ListLocks(query)) else { panic!("locks") };
         locks
     }

@@ -17,6 +17,7 @@ use self::session::{BoundSession, SessionReport};
 use self::watches::watch_body;
 use super::error::{self, ErrorBody, Subject};
 use super::messages;
+use super::opening::Unanswered;
 use crate::auth::{Caller, Need};
 use crate::net::client_memory::{ClientMemory, QueryReservation};
 use crate::net::limits::{QUERIES_FREE, QUERIES_MAX, QUERY_BYTES, REQUESTS_WAITING_MAX};
@@ -59,6 +60,8 @@ struct State {
     target: VecDeque<(u64, Target)>,
     /// The session of this connection.
     session: Option<BoundSession>,
+    /// The combined open that this connection has proposed, until its reply.
+    unanswered: Option<Unanswered>,
     /// The latest server list, and whether the client has yet to receive it.
     servers: Option<(Arc<wire::ServerList>, bool)>,
     watches: HashSet<WatchId>,
@@ -86,8 +89,10 @@ struct State {
 /// The subject of a proposed request.
 pub(super) enum Target {
     /// A session that is being opened. If the request succeeds, the connection is bound to that
-    /// session.
-    Open(SessionId),
+    /// session. A combined open also has the ID and the lock name of its acquire request.
+    Open(SessionId, Option<(u64, Box<str>)>),
+    /// This connection's session, which ends with the release of its lock.
+    Close(SessionId),
     /// The lock with this name.
     Lock(String),
     /// A session, which may belong to a different connection.
@@ -127,6 +132,11 @@ impl Outbox {
             state.target.push_back((id, target));
         }
         has_capacity
+    }
+
+    /// Returns the number of proposed requests that have no reply yet.
+    pub(super) fn pending_count(&self) -> usize {
+        self.state.lock().target.len()
     }
 
     /// Encodes and sends a response that the front end generated itself.
@@ -254,27 +264,29 @@ impl State {
     }
 }
 
-impl Sink for Outbox {
-    fn reply(
+impl Outbox {
+    /// Converts the reply to request `id`, unless that request has opened a session.
+    fn body_of(
         &self,
-        id: u64,
+        own: &State,
+        (id, target): (u64, Option<&Target>),
         reply: Result<&Reply, &Unavailable>,
         state: &StateMachine,
         now: Stamp,
-    ) {
-        let mut own = self.state.lock();
-        let target = own.take_target(id);
-        let lock = match &target {
+    ) -> Body {
+        let lock = match target {
             Some(Target::Lock(name)) => Some(name.as_str()),
-            Some(Target::Open(_) | Target::Session(_) | Target::Cluster) | None => None,
+            _ => None,
         };
-        let body = match reply {
-            // Unreachable: this front end proposes no znode or key commands.
-            Ok(Reply::Tree(_) | Reply::Keys(_) | Reply::Consul(_)) => Body::Done(wire::Done {}),
-            Ok(Reply::Done) => match target {
-                Some(Target::Open(session)) => return own.opened(id, session, state),
-                _ => Body::Done(wire::Done {}),
-            },
+        match reply {
+            // This front end proposes no znode or key commands.
+            Ok(
+                Reply::Done
+                | Reply::Opened { .. }
+                | Reply::Tree(_)
+                | Reply::Keys(_)
+                | Reply::Consul(_),
+            ) => Body::Done(wire::Done {}),
             Ok(Reply::Begun(begun)) => Body::Begun(conversions::begun(begun)),
             Ok(Reply::Granted { token }) => {
                 Body::Granted(wire::Granted { token: token.0, begun: None })
@@ -294,9 +306,13 @@ impl Sink for Outbox {
                 Body::Released(wire::Released { token: token.0, remaining })
             }
             Ok(Reply::Refused(refusal)) => {
-                let opens = matches!(target, Some(Target::Open(_)));
+                let opens = matches!(target, Some(Target::Open(..)));
                 let session = match target {
-                    Some(Target::Open(session) | Target::Session(session)) => Some(session),
+                    Some(
+                        Target::Open(session, _)
+                        | Target::Session(session)
+                        | Target::Close(session),
+                    ) => Some(*session),
                     _ => own.session.map(|bound| bound.session),
                 };
                 let subject = Subject { session, lock, number: id };
@@ -319,8 +335,40 @@ impl Sink for Outbox {
                 self.metrics.count_rejection(error::unavailable_name(unavailable));
                 *error::unavailable(unavailable)
             }
-        };
-        own.send(id, body);
+        }
+    }
+}
+
+impl Sink for Outbox {
+    fn reply(
+        &self,
+        id: u64,
+        reply: Result<&Reply, &Unavailable>,
+        state: &StateMachine,
+        now: Stamp,
+    ) {
+        let mut own = self.state.lock();
+        let target = own.take_target(id);
+        if matches!(target, Some(Target::Open(_, Some(_)))) && reply.is_ok() && !own.is_closing {
+            own.unanswered = None;
+        }
+
+        match (target, reply) {
+            (Some(Target::Open(session, None)), Ok(Reply::Done)) => own.opened(id, session, state),
+            (
+                Some(Target::Open(session, Some((number, lock)))),
+                Ok(Reply::Opened { first, .. }),
+            ) => {
+                own.opened(id, session, state);
+                let request = (number, Some(&Target::Lock(lock.into())));
+                let body = self.body_of(&own, request, Ok(first), state, now);
+                own.send_event(number, body);
+            }
+            (target, _) => {
+                let body = self.body_of(&own, (id, target.as_ref()), reply, state, now);
+                own.send(id, body);
+            }
+        }
     }
 
     fn event(&self, _: Option<WatchId>, event: &Event, state: &StateMachine, _: Stamp) {
@@ -506,7 +554,7 @@ mod tests {
     fn opening_a_session_binds_it_to_the_connection() {
         let outbox = Outbox::default();
         let state = with_session(SessionId(9));
-        assert!(outbox.register_request(1, Target::Open(SessionId(9))));
+        assert!(outbox.register_request(1, Target::Open(SessionId(9), None)));
         assert_eq!(outbox.session(), None);
         outbox.reply(1, Ok(&Reply::Done), &state, Stamp(0));
         assert_eq!(outbox.session(), Some(SessionId(9)));

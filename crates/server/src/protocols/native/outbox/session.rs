@@ -10,6 +10,7 @@ use crate::lock_view::convert;
 use crate::net::limits::RESPONSE_BACKLOG_BYTES_MAX;
 use crate::protocols::native::error::{self, ErrorBody};
 use crate::protocols::native::messages::SessionParts;
+use crate::protocols::native::opening::Unanswered;
 
 /// The parts of a session state response that have not been sent yet.
 pub(super) struct SessionReport {
@@ -55,13 +56,26 @@ impl Outbox {
     pub(crate) fn has_or_opens_session(&self) -> bool {
         let state = self.state.lock();
         state.session.is_some_and(|bound| !bound.has_ended)
-            || state.target.iter().any(|(_, target)| matches!(target, Target::Open(_)))
+            || state.target.iter().any(|(_, target)| matches!(target, Target::Open(..)))
     }
 
     /// Whether the state machine authorizes this session's requests, using the identities stored
     /// with the session.
     pub(crate) fn is_session_checked(&self) -> bool {
         self.state.lock().session.is_some_and(|bound| bound.is_checked)
+    }
+
+    /// Registers a combined open. Returns `false` if an earlier one has no reply.
+    pub(crate) fn begin_opening(&self, opening: Unanswered) -> bool {
+        let mut state = self.state.lock();
+        let is_first = state.unanswered.is_none();
+        state.unanswered.get_or_insert(opening);
+        is_first
+    }
+
+    /// Returns the combined open whose reply a closed connection has not sent.
+    pub(crate) fn take_unanswered(&self) -> Option<Unanswered> {
+        self.state.lock().unanswered.take()
     }
 
     /// Starts resuming a session. Session events are deferred until the session has been resumed.
@@ -117,7 +131,7 @@ impl State {
     }
 
     /// Sends a session event, or defers it while the session is being resumed.
-    fn send_event(&mut self, id: u64, body: Body) {
+    pub(super) fn send_event(&mut self, id: u64, body: Body) {
         match &mut self.held_events {
             Some(later) if later.len() < self.memory.share() => {
                 encode(later, id, body);
@@ -175,6 +189,11 @@ impl State {
                 if let Some(bound) = self.session.as_mut().filter(|bound| bound.session == session)
                 {
                     bound.has_ended = true;
+                }
+                // The client would stop reading before the reply that tells it the outcome.
+                let is_closing = |(_, target): &(u64, Target)| matches!(target, Target::Close(_));
+                if reason == EndReason::Closed && self.target.iter().any(is_closing) {
+                    return;
                 }
                 let reason = convert::end_reason(reason).to_owned();
                 Body::SessionEndedEvent(wire::SessionEndedEvent { reason })
