@@ -3,9 +3,10 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use lockkeeper_wire::native::{self, request, response};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
@@ -32,7 +33,7 @@ use crate::settings::{
     TTL_MAX, TTL_MIN,
 };
 use crate::stats::Stats;
-use crate::transport::control::{ControlConnection, ControlPool};
+use crate::transport::control::{ControlConnection, ControlPool, EARLY_QUERY_MAX, EarlyQuery};
 use crate::transport::socket::check_length;
 use crate::transport::url::{Target, Url};
 use crate::views::{Owner, SessionId};
@@ -62,6 +63,8 @@ struct Inner {
     settings: Arc<Settings>,
     /// Set once the first connection has passed the cluster check.
     checked: OnceCell<()>,
+    /// Whether a call has asked for a replay together with the first handshake.
+    has_early_query: AtomicBool,
     control_pool: ControlPool,
     current: Mutex<Current>,
 }
@@ -99,7 +102,10 @@ impl Client {
         let settings = Arc::new(settings);
         let (checked, control_pool) = (OnceCell::new(), ControlPool::default());
         let current = Mutex::default();
-        Self { inner: Arc::new(Inner { settings, checked, control_pool, current }) }
+        let has_early_query = AtomicBool::new(false);
+        Self {
+            inner: Arc::new(Inner { settings, checked, has_early_query, control_pool, current }),
+        }
     }
 
     /// Connects to a cluster with the default settings of [`Client::builder`].
@@ -301,6 +307,15 @@ impl Client {
         }
     }
 
+    /// Lets the release of the last lock, or the outcome of the last job, also end the session in
+    /// the same commit. It is for a process that then exits, and that still calls [`Self::close`].
+    #[doc(hidden)]
+    pub fn close_with_last_release(&self) {
+        if let Some(session) = &self.inner.current.lock().session {
+            session.close_with_last_release();
+        }
+    }
+
     /// Rejects later lock requests, and returns the session to close.
     fn start_closing(&self) -> Option<Arc<Session>> {
         let mut current = self.inner.current.lock();
@@ -358,6 +373,41 @@ impl Client {
         limit: Limit,
         listeners: &Listeners,
     ) -> Result<Arc<Session>, Error> {
+        self.await_server(limit, listeners).await?;
+        self.open_session()
+    }
+
+    /// Returns `true` at most once, before the client has reached a server.
+    pub(crate) fn may_replay_while_connecting(&self) -> bool {
+        !self.inner.checked.initialized()
+            && self.settings().sessions.is_none()
+            && !self.inner.has_early_query.swap(true, Ordering::Relaxed)
+    }
+
+    /// Connects, and returns the record of a completed key if the server replays it meanwhile. A
+    /// process that makes one such call then needs no session.
+    pub(crate) async fn replay(
+        &self,
+        request: native::Acquire,
+        limit: Limit,
+        listeners: &Listeners,
+    ) -> Result<Option<Box<native::Once>>, Error> {
+        let query = EarlyQuery::set(self.settings(), request::Body::Replay(request));
+        self.await_server(limit, listeners).await?;
+        drop(query);
+
+        let background = self.background();
+        let until = background.now() + EARLY_QUERY_MAX;
+        let response =
+            self.inner.control_pool.early_response(limit.until.map_or(until, |it| it.min(until)));
+        Ok(match background.within(response).await {
+            Some(response::Body::Once(record)) => Some(Box::new(record)),
+            _ => None,
+        })
+    }
+
+    /// Waits until the client has reached a server of its cluster for the first time.
+    async fn await_server(&self, limit: Limit, listeners: &Listeners) -> Result<(), Error> {
         let background = self.background();
         if background.is_forked_child() {
             let what = "this client was created before a fork and works only in the parent \
@@ -396,7 +446,7 @@ impl Client {
         if is_reported {
             listeners.notice(&Notice::Served);
         }
-        self.open_session()
+        Ok(())
     }
 
     /// Returns the current session, or opens a new session if the current one is unusable.

@@ -122,8 +122,9 @@ fn locks_are_granted_with_one_server_down_and_one_low_on_space() {
     servers.run(&lock).assert(0, &[]);
     servers.kill(leader);
     servers.respawn(other);
+    // A request that has waited through the election is granted even before this transfer.
+    wait_for("a fit leader", || (servers.wait_for_leader(other) == other).then_some(()));
     wait_for("a grant", || servers.run(&lock).code.filter(|code| *code == 0));
-    assert_eq!(servers.wait_for_leader(other), other);
 }
 
 #[test]

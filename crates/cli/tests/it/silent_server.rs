@@ -15,6 +15,8 @@ use crate::home::{Home, LOCKKEEPER, Running, wait_for};
 /// By default, `lockkeeper lock` stops its command within this time of the last renewal.
 const STOP_AFTER: Duration = Duration::from_secs(15);
 
+const UNAVAILABLE: i32 = 69;
+
 /// Three servers behind proxies. A new client can reach only the first proxy.
 struct Sites {
     proxies: [FaultyProxy; 3],
@@ -106,4 +108,25 @@ fn commands_survive_a_ten_second_pause_of_all_servers() {
     for mut holder in holders {
         holder.assert(0, &[]);
     }
+}
+
+#[test]
+fn job_whose_caller_gave_up_during_an_outage_is_not_interrupted() {
+    let (cluster, home) = (Cluster::of_three(LOCKKEEPER), Home::new());
+    let leader = cluster.leader();
+    let url = format!("lockkeeper://{}?discover=false", cluster.client_address(leader));
+    let once = |key, wait| {
+        home.spawn(&["once", key, "--url", &url, "--keep=1d", "--wait", wait, "--", "touch", key])
+    };
+    once("before", "60s").assert(0, &[]);
+
+    // The leader stores the request, which can commit after its caller has exited.
+    let followers = [leader % 3 + 1, (leader + 1) % 3 + 1];
+    followers.iter().for_each(|id| cluster.signal(*id, Signal::STOP));
+    once("late", "2s").assert(UNAVAILABLE, &[]);
+    followers.iter().for_each(|id| cluster.signal(*id, Signal::CONT));
+
+    assert!(!home.path("late").exists());
+    once("late", "60s").assert(0, &[]);
+    assert!(home.path("late").exists());
 }

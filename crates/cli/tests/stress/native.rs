@@ -222,7 +222,7 @@ fn acquire(lock: String) -> Body {
 
 fn list(prefix: &str, after: &str) -> Body {
     let (prefix, after) = (prefix.to_owned(), after.to_owned());
-    Body::ListLocks(wire::ListLocks { prefix, after, count_max: 10_000, only_awaited: false })
+    Body::ListLocks(wire::ListLocks { prefix, after, count_max: 10_000, ..Default::default() })
 }
 
 pub(crate) fn watch(prefix: &str) -> Body {

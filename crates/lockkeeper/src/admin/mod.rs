@@ -128,7 +128,14 @@ impl<'a> Admin<'a> {
         count_max: u32,
     ) -> Result<Page<LockInfo>, Error> {
         let (prefix, after) = (prefix.to_owned(), after.unwrap_or_default().to_owned());
-        self.lock_page(native::ListLocks { prefix, after, count_max, only_awaited: false }).await
+        self.lock_page(native::ListLocks {
+            prefix,
+            after,
+            count_max,
+            only_awaited: false,
+            compact: true,
+        })
+        .await
     }
 
     /// Like [`Admin::locks`], but lists only the locks that have waiters.
@@ -143,12 +150,22 @@ impl<'a> Admin<'a> {
         count_max: u32,
     ) -> Result<Page<LockInfo>, Error> {
         let (prefix, after) = (prefix.to_owned(), after.unwrap_or_default().to_owned());
-        self.lock_page(native::ListLocks { prefix, after, count_max, only_awaited: true }).await
+        self.lock_page(native::ListLocks {
+            prefix,
+            after,
+            count_max,
+            only_awaited: true,
+            compact: true,
+        })
+        .await
     }
 
     async fn lock_page(&self, query: native::ListLocks) -> Result<Page<LockInfo>, Error> {
         match self.call(request::Body::ListLocks(query), Kind::Repeatable).await? {
-            response::Body::Locks(locks) => Ok(Page::new(locks.locks, locks.more)),
+            response::Body::Locks(mut page) => {
+                responses::expand_holds(&mut page.locks);
+                Ok(Page::new(page.locks, page.more))
+            }
             other => Err(unexpected(&other)),
         }
     }

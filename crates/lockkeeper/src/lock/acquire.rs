@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::error::{Error, LossReason, RefusedCode};
 use crate::lock::guard::Guard;
 use crate::session::requests::Outcome;
-use crate::session::{FinalQuery, Session, Waits};
+use crate::session::{FinalQuery, RequestId, Session, Waits};
 use crate::views::QueueView;
 
 /// A callback that receives a request's queue position.
@@ -72,8 +72,10 @@ impl Listeners {
 pub(crate) enum Acquired {
     /// The lock was granted. The second value is the state of a job that the request has started.
     Lock(Guard, Option<native::Begun>),
-    /// See [`Outcome::Replayed`].
-    Replay(Arc<Session>, Option<Box<native::Once>>),
+    /// The job has already completed, so no lock was acquired.
+    Replay(Box<native::Once>),
+    /// The same, but the record must be read separately.
+    Completed(Arc<Session>),
 }
 
 impl Acquired {
@@ -81,7 +83,7 @@ impl Acquired {
     pub(crate) fn into_guard(self) -> Result<Guard, Error> {
         match self {
             Self::Lock(guard, _) => Ok(guard),
-            Self::Replay(..) => Err(unexpected_response()),
+            Self::Replay(_) | Self::Completed(_) => Err(unexpected_response()),
         }
     }
 }
@@ -90,28 +92,26 @@ fn unexpected_response() -> Error {
     Error::Unknown { message: "unexpected response to an acquire request".to_owned() }
 }
 
-/// Sends an acquire or re-entry request, and waits for the grant until the deadline. `number`
-/// receives the request's sequence number, even if the request then fails.
+/// Sends an acquire or re-entry request, and waits for the grant until the deadline. `id`
+/// receives the request's identity, even if the request then fails.
 pub(crate) async fn request(
     session: Arc<Session>,
     request: Box<Request>,
     listeners: &Listeners,
     limit: Limit,
-    number: &mut u64,
+    id: &mut RequestId,
 ) -> Result<Acquired, Error> {
     let Some(until) = limit.until else {
-        let mut pending = Pending::send(session, request, listeners).await?;
-        *number = pending.number;
+        let mut pending = Pending::send(session, request, listeners, id).await?;
         return pending.granted().await;
     };
     let background = session.settings.background.clone();
-    let sent = Pending::send(Arc::clone(&session), request, listeners);
+    let sent = Pending::send(Arc::clone(&session), request, listeners, id);
     let Ok(pending) = background.timeout_at(until, sent).await else {
         let message = "this client has too many pending requests".to_owned();
         return Err(session.connection_error().unwrap_or(Error::Unavailable { message }));
     };
     let mut pending = pending?;
-    *number = pending.number;
     match pending.granted_by(until, limit.begun).await {
         Some(outcome) => outcome,
         None => pending.late(background.now() - limit.begun),
@@ -150,6 +150,7 @@ impl<'a> Pending<'a> {
         session: Arc<Session>,
         request: Box<Request>,
         listeners: &'a Listeners,
+        id: &mut RequestId,
     ) -> Result<Self, Error> {
         let (to, positions) = match listeners.on_wait {
             None => (None, None),
@@ -162,10 +163,11 @@ impl<'a> Pending<'a> {
         if let Some(outage) = outage.as_mut().filter(|outage| outage.borrow().is_some()) {
             outage.mark_changed();
         }
-        let (number, reply) = session.request(request, to).await?;
+        let reply;
+        (*id, reply) = session.request(request, to).await?;
         Ok(Self {
             session,
-            number,
+            number: id.number,
             reply,
             listeners,
             positions,
@@ -258,7 +260,10 @@ impl<'a> Pending<'a> {
             }
             Outcome::Replayed(record) => {
                 self.is_settled = true;
-                Ok(Acquired::Replay(Arc::clone(&self.session), record))
+                Ok(record.map_or_else(
+                    || Acquired::Completed(Arc::clone(&self.session)),
+                    Acquired::Replay,
+                ))
             }
             Outcome::Released { .. } | Outcome::Begun(_) | Outcome::Done => {
                 Err(unexpected_response())
@@ -312,7 +317,7 @@ async fn query_lock(session: &Session, number: u64) -> FinalQuery {
         }
         _ => return FinalQuery::Responded,
     };
-    let id = session.id.0;
+    let id = session.id().0;
     let is_own = |w: &&native::Waiter| w.session == id && w.acquire == number;
     let place = lock.waiters.iter().find(is_own).map(|waiter| waiter.place);
     if let Some(place) = place {

@@ -17,7 +17,7 @@ use crate::lock::acquire::{self, Limit, Listeners};
 use crate::session::lease::State;
 use crate::session::requests::{Outcome, ReplyTo, unsent};
 use crate::session::shutdown::Worker;
-use crate::session::{Session, SessionInfo, Shared};
+use crate::session::{RequestId, Session, SessionInfo, Shared};
 use crate::stats::Counters;
 
 /// A read-only handle to a held lock. Cloning is cheap. Unlike a [`Guard`], a lease does not keep
@@ -264,7 +264,8 @@ impl Guard {
         let background = &self.session.settings.background;
         let limit = Limit { begun: background.now(), until: None };
         let session = Arc::clone(&self.session);
-        acquire::request(session, request, &Listeners::default(), limit, &mut 0).await?.into_guard()
+        let id = &mut RequestId::default();
+        acquire::request(session, request, &Listeners::default(), limit, id).await?.into_guard()
     }
 
     /// Releases the lock and waits for the cluster's confirmation. The lock is released even if the

@@ -12,6 +12,7 @@ use crate::client::Client;
 use crate::error::{Error, is_outage, is_session_timeout};
 use crate::lock::acquire::{self, Acquired, Limit, Listeners, Notice};
 use crate::lock::guard::Guard;
+use crate::session::RequestId;
 use crate::session::requests::unsent;
 use crate::transport::socket::check_length;
 use crate::views::{Mode, QueueView};
@@ -39,7 +40,7 @@ pub struct LockRequest {
 pub(crate) struct JobStart {
     pub(crate) begin: Option<native::BeginOnce>,
     /// The session and the sequence number of the request that carried `begin`.
-    pub(crate) sent: Option<(u64, u64)>,
+    pub(crate) sent: Option<RequestId>,
 }
 
 impl fmt::Debug for LockRequest {
@@ -186,21 +187,30 @@ impl LockRequest {
 
     async fn call(&self, wait: bool, limit: Limit, job: &mut JobStart) -> Result<Acquired, Error> {
         self.check_lengths()?;
+        let message = |begin| native::Acquire {
+            lock: self.name.clone(),
+            mode: (self.mode != Mode::Exclusive).then(|| self.mode.into()),
+            wait,
+            purpose: self.purpose.clone(),
+            begin,
+        };
+        if job.begin.is_some() && self.client.may_replay_while_connecting() {
+            let replay = self.client.replay(message(job.begin.clone()), limit, &self.listeners);
+            // The future is large, and only a client's first call gets here.
+            if let Some(record) = Box::pin(replay).await? {
+                return Ok(Acquired::Replay(record));
+            }
+        }
+
         loop {
             let session = self.client.session_for(limit, &self.listeners).await?;
-            let (begin, id) = (job.begin.take(), session.id.0);
-            let number = match begin {
-                Some(_) => &mut job.sent.insert((id, 0)).1,
-                None => &mut 0,
+            let begin = job.begin.take();
+            let id = match begin {
+                Some(_) => job.sent.insert(RequestId::default()),
+                None => &mut RequestId::default(),
             };
-            let acquire = unsent(request::Body::Acquire(native::Acquire {
-                lock: self.name.clone(),
-                mode: (self.mode != Mode::Exclusive).then(|| self.mode.into()),
-                wait,
-                purpose: self.purpose.clone(),
-                begin,
-            }));
-            match acquire::request(session, acquire, &self.listeners, limit, number).await {
+            let acquire = unsent(request::Body::Acquire(message(begin)));
+            match acquire::request(session, acquire, &self.listeners, limit, id).await {
                 // The queue entry ended with the old session, so retry in a new session.
                 Err(Error::Lost(reason)) if is_session_timeout(reason) => {
                     tracing::info!(lock = self.name, %reason, "queue position lost; retrying");

@@ -12,13 +12,15 @@ use lockkeeper_wire::native::{self, begin_once, begun, end_once, request};
 use serde::Serialize;
 
 use super::{Begin, RollbackOnDrop, record};
+use crate::admin::Admin;
 use crate::clock::Boottime;
 use crate::error::{Error, LossReason, RefusedCode};
 use crate::lock::guard::{Guard, Lease};
 use crate::lock::run;
 use crate::session::requests::Outcome;
 use crate::session::shutdown::Worker;
-use crate::views::Output;
+use crate::transport::control::ControlPool;
+use crate::views::{OnceState, Output, PastRun};
 
 /// A run-once job that this client is running. It holds the key's lock and dereferences to
 /// [`Lease`].
@@ -259,6 +261,7 @@ async fn end(attempt: Attempt, end: end_once::End) -> Result<(), Error> {
     guard.retain(Worker::Thread)?;
     let settings = &guard.shared_session().settings;
     let (background, timeouts) = (settings.background.clone(), settings.connect_timeout);
+    let is_done = matches!(end, end_once::End::Done(_));
     let body = native::EndOnce {
         acquire: guard.number(),
         end: Some(end),
@@ -268,7 +271,12 @@ async fn end(attempt: Attempt, end: end_once::End) -> Result<(), Error> {
     };
     let response = background.spawn(async move {
         // This task keeps the guard until the response arrives, even if the caller stops waiting.
-        let response = guard.number_request(request::Body::EndOnce(body)).await;
+        let response = match guard.number_request(request::Body::EndOnce(body)).await {
+            Err(Error::Closed) if guard.shared_session().closes_with_last_release() => {
+                find_outcome(&guard, is_done).await
+            }
+            response => response,
+        };
         #[cfg(feature = "mutations")]
         let response = match response {
             Err(_) if mutated(Mutation::StoreWhenLost) => Ok(Outcome::Done),
@@ -313,6 +321,24 @@ async fn end(attempt: Attempt, end: end_once::End) -> Result<(), Error> {
             Err(Error::Unknown { message: message.to_owned() })
         }
     }
+}
+
+/// Looks for an attempt's outcome in the key's record. The request that carried it has ended the
+/// session, unless that had ended before, so no server has its response.
+async fn find_outcome(guard: &Guard, is_done: bool) -> Result<Outcome, Error> {
+    let pool = ControlPool::default();
+    let record = Admin::new(&guard.shared_session().settings, &pool).get_once(guard.name()).await;
+
+    let has_outcome = |run: &PastRun| match is_done {
+        true => run.state == OnceState::Done && !run.is_marked,
+        false => run.failed.is_some(),
+    };
+    let mut history = record.iter().flatten().flat_map(|record| &record.history);
+    if history.any(|run| run.token == guard.token() && has_outcome(run)) {
+        return Ok(Outcome::Done);
+    }
+    let message = "the session has ended, and the key's record does not show the outcome";
+    Err(Error::Unknown { message: message.to_owned() })
 }
 
 /// Records in the background that the current attempt, if any, had no effect. The caller must

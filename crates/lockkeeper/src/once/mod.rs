@@ -29,9 +29,9 @@ use crate::error::{Error, RefusedCode, is_session_timeout, lost_before_grant};
 use crate::lock::acquire::{Acquired, Notice};
 use crate::lock::guard::Guard;
 use crate::lock::request::{JobStart, LockRequest};
-use crate::session::Shared;
 use crate::session::requests::Outcome;
 use crate::session::shutdown::Worker;
+use crate::session::{RequestId, Shared};
 use crate::settings::Settings;
 use crate::views::{Once, OnceState, QueueView};
 
@@ -245,8 +245,8 @@ impl OnceRequest {
             let until = until.map(|until| until.max(background.now() + START_TIMEOUT_MIN));
             let (guard, begun) = match acquired {
                 Acquired::Lock(guard, begun) => (guard, begun),
-                Acquired::Replay(_, Some(record)) => return Ok(Begun::Done((*record).into())),
-                Acquired::Replay(session, None) => {
+                Acquired::Replay(record) => return Ok(Begun::Done((*record).into())),
+                Acquired::Completed(session) => {
                     match begin.replay(&session, self.lock.name(), until).await {
                         Some(record) => return Ok(Begun::Done(record)),
                         None => continue,
@@ -255,7 +255,8 @@ impl OnceRequest {
             };
             let token = guard.token();
             let outcome = async {
-                let request = (guard.shared_session().id.0, guard.number());
+                let request =
+                    RequestId { session: guard.shared_session().id().0, number: guard.number() };
                 if let Some(earlier) = job.sent.filter(|sent| *sent != request) {
                     own.extend(attempt_of(&guard, earlier, until).await?);
                 }
@@ -433,17 +434,19 @@ async fn record(guard: &Guard) -> Result<Once, Error> {
 }
 
 /// Returns the fencing token of the interrupted attempt, if any, that an acquire request of an
-/// ended session has started. `request` is that session and the request's sequence number.
+/// ended session has started.
 async fn attempt_of(
     guard: &Guard,
-    request: (u64, u64),
+    request: RequestId,
     until: Option<Instant>,
 ) -> Result<Option<u64>, Error> {
     let origin = match read(guard.shared_session(), guard.name(), until).await {
         Err(Error::Refused(rejection)) if rejection.code == RefusedCode::NotFound => None,
         record => record?.origin,
     };
-    Ok(origin.filter(|it| (it.session, it.acquire) == request).map(|origin| origin.token))
+    Ok(origin
+        .filter(|it| RequestId { session: it.session, number: it.acquire } == request)
+        .map(|origin| origin.token))
 }
 
 async fn read(session: &Shared, name: &str, until: Option<Instant>) -> Result<native::Once, Error> {

@@ -18,6 +18,7 @@ pub(crate) mod shutdown;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -78,7 +79,8 @@ impl fmt::Debug for SessionInfo {
 
 /// The session state that callers share with the driver.
 pub(crate) struct Shared {
-    pub(crate) id: SessionId,
+    /// It changes at most once, while the state is locked and before the session is open.
+    id: AtomicU64,
     pub(crate) secret: [u8; 16],
     pub(crate) settings: Arc<Settings>,
     pub(crate) state: Mutex<State>,
@@ -101,6 +103,13 @@ pub(crate) struct Shared {
     pub(crate) response_ready: Condvar,
     /// Wakes the callers of [`Shared::flush`] for the same purpose.
     pub(crate) progress: Notify,
+}
+
+/// Identifies a submitted request among those of all sessions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RequestId {
+    pub(crate) session: u64,
+    pub(crate) number: u64,
 }
 
 /// The reason why an acquire request has not been granted.
@@ -162,6 +171,8 @@ pub(crate) struct State {
     lock_responses: u64,
     /// Whether the server has the same boot ID as the client, and therefore the same clock.
     pub(crate) is_same_boot: bool,
+    /// Whether all servers of the cluster know `ReleaseAndClose`.
+    may_release_and_close: bool,
     pub(crate) shutdown: Shutdown,
     /// The lease state that was last published to watchers.
     pub(crate) published: lease::State,
@@ -174,7 +185,7 @@ pub(crate) struct Query {
 
 impl fmt::Debug for Shared {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Shared({})", self.id)
+        write!(f, "Shared({})", self.id())
     }
 }
 
@@ -193,7 +204,7 @@ impl Session {
         secret[8..].copy_from_slice(&settings.random()?.to_ne_bytes());
         let shared = Arc::new(Shared {
             // The protocol uses 0 for an unset session ID.
-            id: SessionId(settings.random()?.max(1)),
+            id: AtomicU64::new(settings.random()?.max(1)),
             secret,
             settings: Arc::clone(settings),
             state: Mutex::new(State {
@@ -208,6 +219,7 @@ impl Session {
                 heartbeat_rtt: Duration::ZERO,
                 lock_responses: 0,
                 is_same_boot: false,
+                may_release_and_close: false,
                 shutdown: Shutdown::NotRequested,
                 published: lease::State::Held,
             }),
@@ -240,11 +252,30 @@ impl Drop for Session {
 }
 
 impl Shared {
+    pub(crate) fn id(&self) -> SessionId {
+        SessionId(self.id.load(Ordering::Acquire))
+    }
+
+    /// Gives the session another ID, which is as random as the first.
+    fn replace_id(&self) {
+        self.id.store((!self.id().0).max(1), Ordering::Release);
+    }
+
+    /// Lets the release of the last lock also end the session, if the servers support that.
+    pub(crate) fn close_with_last_release(&self) {
+        let mut state = self.state.lock();
+        state.requests.closes_with_last_release = state.may_release_and_close;
+    }
+
+    pub(crate) fn closes_with_last_release(&self) -> bool {
+        self.state.lock().requests.closes_with_last_release
+    }
+
     pub(crate) fn info(&self) -> SessionInfo {
         let settings = &self.settings;
         let service = settings.sessions.as_ref();
-        let known_as = service.and_then(|service| service.identity(self.id.0));
-        let (id, secret) = known_as.unwrap_or((self.id.0, self.secret));
+        let known_as = service.and_then(|service| service.identity(self.id().0));
+        let (id, secret) = known_as.unwrap_or_else(|| (self.id().0, self.secret));
         SessionInfo {
             id: SessionId(id),
             secret,
@@ -272,7 +303,7 @@ impl Shared {
         &self,
         request: Box<Request>,
         position_updates: Option<PositionSender>,
-    ) -> Result<(u64, oneshot::Receiver<Result<Outcome, Error>>), Error> {
+    ) -> Result<(RequestId, oneshot::Receiver<Result<Outcome, Error>>), Error> {
         let mut has_waited = false;
         loop {
             {
@@ -291,7 +322,7 @@ impl Shared {
                     let (to, reply) = oneshot::channel();
                     let number = state.requests.submit(request, Some(to), position_updates, now);
                     self.send(&mut state);
-                    return Ok((number, reply));
+                    return Ok((RequestId { session: self.id().0, number }, reply));
                 }
             }
             has_waited = true;
@@ -554,10 +585,11 @@ impl State {
         }
     }
 
-    /// Binds the session to a new connection and retransmits all pending requests.
-    pub(crate) fn bind(&mut self) {
+    /// Binds the session to a new connection and retransmits all pending requests, except that the
+    /// connection's handshake may have `carried` the first one.
+    pub(crate) fn bind(&mut self, carried: Option<u64>) {
         self.is_bound = true;
-        self.requests.restart();
+        self.requests.restart(carried);
         self.requests.write_unsent(&mut self.out);
         self.queries.retain(|query| !query.reply.is_closed());
         for query in &self.queries {

@@ -89,7 +89,7 @@ impl Shared {
         match remaining {
             None => self.closed().await,
             Some(0) => {
-                tracing::warn!(session = %self.id, "the session stays open until its work stops");
+                tracing::warn!(session = %self.id(), "the session stays open until its work stops");
             }
             Some(guards) => self.report_unreleased(guards),
         }
@@ -101,7 +101,7 @@ impl Shared {
             "the client was closed with {guards} unreleased lock(s), which stay held until their \
              guards are dropped or the lease expires; drop or release every guard before `close`"
         );
-        tracing::error!(session = %self.id, "{message}");
+        tracing::error!(session = %self.id(), "{message}");
         if LevelFilter::current() == LevelFilter::OFF {
             let _ = writeln!(io::stderr(), "lockkeeper: {message}");
         }

@@ -34,7 +34,8 @@ pub(super) async fn connect(
     far: &Notify,
 ) -> Result<Reached, ConnectErrors> {
     let servers = &settings.servers;
-    let reached = connect_and_handshake(settings, server, until, far).await?;
+    let early_query = servers.early_query.lock().clone();
+    let reached = servers::connect_with_query(settings, server, until, far, early_query).await?;
     if servers.count() < 2 || servers.is_own(&reached) {
         return Ok(reached);
     }

@@ -41,6 +41,25 @@ const TRY_MAX: Duration = Duration::from_secs(3);
 /// connection may be dead.
 const FRESH_MAX: Duration = Duration::from_secs(1);
 
+/// How long a call waits for the response to its early query, before it opens a session instead.
+pub(crate) const EARLY_QUERY_MAX: Duration = Duration::from_secs(1);
+
+/// While this exists, each new connection sends a query together with its handshake.
+pub(crate) struct EarlyQuery<'a>(&'a Settings);
+
+impl<'a> EarlyQuery<'a> {
+    pub(crate) fn set(settings: &'a Settings, query: request::Body) -> Self {
+        *settings.servers.early_query.lock() = Some(query);
+        Self(settings)
+    }
+}
+
+impl Drop for EarlyQuery<'_> {
+    fn drop(&mut self) {
+        *self.0.servers.early_query.lock() = None;
+    }
+}
+
 /// A pool that holds at most one idle connection.
 #[derive(Default)]
 pub(crate) struct ControlPool {
@@ -87,6 +106,16 @@ impl ControlPool {
     pub(crate) fn hand_over(&self) -> Option<Reached> {
         let idle = self.idle.lock().take()?;
         (idle.last_response?.elapsed() < FRESH_MAX).then_some(idle.reached)
+    }
+
+    /// Waits until `until` for the response to the early query of the idle connection.
+    pub(crate) async fn early_response(&self, until: Instant) -> Option<response::Body> {
+        let mut connection = self.idle.lock().take_if(|it| it.reached.has_early_query)?;
+        let response = timeout_at(until, connection.receive_early()).await.ok()?.ok()?;
+
+        connection.last_response = Some(Instant::now());
+        self.keep(connection);
+        Some(response)
     }
 
     /// Sends a request, retrying on other endpoints with backoff for up to `connect_timeout`, plus
@@ -285,6 +314,17 @@ impl ControlConnection {
                     }
                     _ => {}
                 },
+            }
+        }
+    }
+
+    async fn receive_early(&mut self) -> Result<response::Body, Error> {
+        loop {
+            let other = self.reached.input.next_response().map_err(|why| self.protocol(why))?;
+            match (other, self.reached.input.early_response.take()) {
+                (Some(_), _) => return Err(self.broken("the server is closing the connection")),
+                (None, Some(body)) => return Ok(*body),
+                (None, None) => self.read().await?,
             }
         }
     }

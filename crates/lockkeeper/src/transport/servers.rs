@@ -28,7 +28,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use lockkeeper_types::error::rejection;
-use lockkeeper_wire::native;
+use lockkeeper_wire::native::{self, request};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -37,7 +37,7 @@ use crate::error::{Error, RefusedCode};
 use crate::settings::Settings;
 use crate::transport::cluster_check;
 use crate::transport::discovery::{self, Discovered};
-use crate::transport::socket::{Input, Socket};
+use crate::transport::socket::{Greeting, Input, Socket, Welcome};
 use crate::transport::tls;
 use crate::transport::url::Endpoint;
 
@@ -100,6 +100,8 @@ pub(crate) struct Servers {
     cluster: Mutex<Option<String>>,
     /// Held during a survey, so that concurrent connections share its result.
     pub(super) surveying: tokio::sync::Mutex<()>,
+    /// A read that overlaps the cluster check. Its response counts only after that has passed.
+    pub(crate) early_query: Mutex<Option<request::Body>>,
     pub(super) discovered: Mutex<Option<Arc<Discovered>>>,
     /// The URL's servers at the latest connection attempt, or `None` if discovery is disabled.
     pub(super) discovery_url: Mutex<Option<Vec<Endpoint>>>,
@@ -177,6 +179,10 @@ pub(crate) struct Reached {
     /// The server's cluster status. It is missing if the client has only one server, or has no
     /// access rule.
     pub(crate) status: Option<Box<native::Cluster>>,
+    /// What a session needs to open together with its first request, if the cluster supports that.
+    pub(crate) opening: Option<native::Opening>,
+    /// Whether the handshake was accompanied by the client's [early query](Servers::early_query).
+    pub(crate) has_early_query: bool,
     /// The time taken to connect and complete the handshake.
     pub(crate) handshake_time: Duration,
 }
@@ -364,10 +370,22 @@ pub(crate) async fn connect_and_handshake(
     until: Instant,
     far: &Notify,
 ) -> Result<Reached, ConnectErrors> {
+    connect_with_query(settings, server, until, far, None).await
+}
+
+/// Like [`connect_and_handshake`], but also sends a query without waiting for its response.
+pub(super) async fn connect_with_query(
+    settings: &Settings,
+    server: Server,
+    until: Instant,
+    far: &Notify,
+    early_query: Option<request::Body>,
+) -> Result<Reached, ConnectErrors> {
     let limit = settings.dial_limit();
     let until = until.min(Instant::now() + limit);
     let trial = Trial::begin(settings, server.clone());
-    let has_cluster_query = settings.servers.count() > 1;
+    let asks_cluster = settings.servers.count() > 1;
+    let has_early_query = early_query.is_some();
     let established = async {
         let mut socket = Socket::dial(settings, &server, until, far).await?;
         let mut input = Input::new();
@@ -380,10 +398,10 @@ pub(crate) async fn connect_and_handshake(
             }
             Endpoint::Unix(_) => None,
         };
-        match timeout_at(until, socket.perform_handshake(&mut input, token, has_cluster_query))
-            .await
-        {
-            Ok(Ok(status)) => Ok((socket, input, status)),
+        let asks_opening = settings.sessions.is_none();
+        let greeting = Greeting { token, asks_opening, asks_cluster, early_query };
+        match timeout_at(until, socket.perform_handshake(&mut input, greeting)).await {
+            Ok(Ok(welcome)) => Ok((socket, input, welcome)),
             Ok(Err(why)) => Err(why),
             Err(_) => Err((
                 Kind::Unreachable,
@@ -393,8 +411,8 @@ pub(crate) async fn connect_and_handshake(
     };
     let established = established.await;
     let handshake_time = trial.begun.elapsed();
-    let (socket, input, status) = trial.end(established)?;
-    Ok(Reached { socket, input, server, status, handshake_time })
+    let (socket, input, Welcome { opening, status }) = trial.end(established)?;
+    Ok(Reached { socket, input, server, status, opening, has_early_query, handshake_time })
 }
 
 /// Runs connection attempts concurrently with staggered starts, and returns the first success. The

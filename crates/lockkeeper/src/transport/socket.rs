@@ -31,7 +31,29 @@ const TEXT_BYTES_MAX: usize = 16 << 10;
 const LOGIN: u64 = 1;
 
 /// The ID of the cluster status query that can accompany the handshake.
-pub(crate) const CLUSTER_QUERY_ID: u64 = 2;
+pub(crate) const CLUSTER_QUERY_ID: u64 = 3;
+
+const OPENING_QUERY_ID: u64 = 2;
+
+/// The ID of a query that accompanies the handshake, but does not delay it.
+pub(crate) const EARLY_QUERY_ID: u64 = u64::MAX;
+
+/// The requests that accompany a handshake.
+pub(crate) struct Greeting {
+    pub(crate) token: Option<String>,
+    pub(crate) asks_opening: bool,
+    pub(crate) asks_cluster: bool,
+    pub(crate) early_query: Option<request::Body>,
+}
+
+/// What a server has reported in its handshake.
+#[derive(Default)]
+pub(crate) struct Welcome {
+    /// It is missing unless the cluster can open a session with its first request.
+    pub(crate) opening: Option<native::Opening>,
+    /// It is missing if the client has no access rule.
+    pub(crate) status: Option<Box<native::Cluster>>,
+}
 
 /// A connection that carries the native protocol.
 pub(crate) type Socket = Connection;
@@ -128,8 +150,7 @@ impl Socket {
         }
     }
 
-    /// Performs the protocol handshake, and authenticates if there is an access token. Returns the
-    /// cluster status if it was requested, unless the client has no access rule.
+    /// Performs the protocol handshake, and authenticates if there is an access token.
     ///
     /// # Errors
     ///
@@ -137,9 +158,8 @@ impl Socket {
     pub(crate) async fn perform_handshake(
         &mut self,
         input: &mut Input,
-        token: Option<String>,
-        with_cluster_query: bool,
-    ) -> Result<Option<Box<native::Cluster>>, (Kind, String)> {
+        Greeting { token, asks_opening, asks_cluster, early_query }: Greeting,
+    ) -> Result<Welcome, (Kind, String)> {
         let broken = |error: io::Error| (Kind::Unreachable, error.to_string());
         let mut handshake = BytesMut::new();
         native::greet(&mut handshake);
@@ -150,10 +170,17 @@ impl Socket {
             try_write_frame(&request, &mut handshake)
                 .map_err(|error| (Kind::Unverified, error.to_string()))?;
         }
-        if with_cluster_query {
-            let body = Some(request::Body::ClusterStatus(native::ClusterStatus::default()));
-            write_frame(&Request { id: CLUSTER_QUERY_ID, floor: 0, body }, &mut handshake);
+        let opening = asks_opening.then_some(request::Body::GetOpening(native::GetOpening {}));
+        let cluster = asks_cluster.then(|| request::Body::ClusterStatus(Default::default()));
+        let queries = [
+            (OPENING_QUERY_ID, opening),
+            (CLUSTER_QUERY_ID, cluster),
+            (EARLY_QUERY_ID, early_query),
+        ];
+        for (id, body) in queries.into_iter().filter(|(_, body)| body.is_some()) {
+            write_frame(&Request { id, floor: 0, body }, &mut handshake);
         }
+
         self.writer.write_all(&handshake).await.map_err(broken)?;
         self.writer.flush().await.map_err(broken)?;
         while !input.is_handshake_done().map_err(|why| (Kind::WrongProtocol, why))? {
@@ -173,14 +200,27 @@ impl Socket {
         {
             return Err((Kind::Denied, why.message.clone()));
         }
-        if !with_cluster_query {
-            return Ok(None);
+
+        let mut welcome = Welcome::default();
+        if asks_opening
+            && let response::Body::Opening(opening) =
+                self.response_to(OPENING_QUERY_ID, input).await?
+        {
+            welcome.opening = Some(opening);
         }
-        match self.response_to(CLUSTER_QUERY_ID, input).await? {
-            response::Body::Cluster(status) => Ok(Some(Box::new(status))),
-            response::Body::Refused(why) if why.code() == refused::Code::NotAllowed => Ok(None),
-            _ => Err((Kind::Unreachable, "the server did not report its cluster".to_owned())),
+        if asks_cluster {
+            welcome.status = match self.response_to(CLUSTER_QUERY_ID, input).await? {
+                response::Body::Cluster(status) => Some(Box::new(status)),
+                response::Body::Refused(why) if why.code() == refused::Code::NotAllowed => None,
+                _ => {
+                    return Err((
+                        Kind::Unreachable,
+                        "the server did not report its cluster".to_owned(),
+                    ));
+                }
+            };
         }
+        Ok(welcome)
     }
 
     /// Waits for the response to a request that was sent with the handshake.
@@ -248,6 +288,8 @@ pub(crate) struct Input {
     is_handshake_done: bool,
     /// A response that was decoded but not consumed.
     peeked: Option<Response>,
+    /// The response with [`EARLY_QUERY_ID`], which no other reader of the connection sees.
+    pub(crate) early_response: Option<Box<response::Body>>,
 }
 
 impl Input {
@@ -256,6 +298,7 @@ impl Input {
             frames: Frames::of_responses(BytesMut::new()),
             is_handshake_done: false,
             peeked: None,
+            early_response: None,
         }
     }
 
@@ -306,7 +349,14 @@ impl Input {
         if self.peeked.is_some() {
             return Ok(self.peeked.take());
         }
-        self.frames.next_message().map_err(|error| error.to_string())
+        loop {
+            match self.frames.next_message().map_err(|error| error.to_string())? {
+                Some(Response { id: EARLY_QUERY_ID, body }) => {
+                    self.early_response = body.map(Box::new)
+                }
+                response => return Ok(response),
+            }
+        }
     }
 
     /// Like [`Input::next_response`], but does not consume the response.

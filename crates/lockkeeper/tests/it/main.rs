@@ -3,6 +3,7 @@
 mod admin;
 #[cfg(all(feature = "etcd", feature = "zookeeper"))]
 mod all_backends;
+mod combined_session;
 #[cfg(all(feature = "etcd", feature = "zookeeper"))]
 #[path = "../common/conformance.rs"]
 mod conformance;

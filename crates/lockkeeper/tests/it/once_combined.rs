@@ -14,18 +14,18 @@ use crate::peer::{Peer, holder, soon};
 use crate::real_servers::{Node, SHORT_TTL};
 
 /// Starts a server, and returns it with a client once it has feature level 2.
-async fn start() -> (Node, Client) {
+pub(crate) async fn start() -> (Node, Client) {
     let node = Node::start().await;
     let client = node.client().await;
     soon("feature level 2", client.admin().set_once_limit(1 << 30)).await.unwrap();
     (node, client)
 }
 
-async fn revision(client: &Client) -> u64 {
+pub(crate) async fn revision(client: &Client) -> u64 {
     client.admin().cluster_status().await.unwrap().revision
 }
 
-async fn wait_for_state(client: &Client, expected: Option<OnceState>) {
+pub(crate) async fn wait_for_state(client: &Client, expected: Option<OnceState>) {
     soon("the key's state", async {
         while client.admin().get_once("x").await.unwrap().map(|key| key.state) != expected {
             sleep(Duration::from_millis(10)).await;

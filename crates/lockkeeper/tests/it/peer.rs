@@ -37,6 +37,8 @@ pub(crate) struct Link {
     frames: Frames<Request>,
     /// Whether heartbeats are confirmed automatically. Otherwise they are discarded.
     pub(crate) confirms: bool,
+    /// What the handshake offers for a combined open.
+    pub(crate) opening: Option<native::Opening>,
     /// Requests that have already been read from the socket, but not yet returned to the test.
     put_back: VecDeque<Request>,
 }
@@ -100,7 +102,7 @@ impl Peer {
             );
         }
         let frames = Frames::of_requests(input);
-        Link { stream, frames, confirms: true, put_back: VecDeque::new() }
+        Link { stream, frames, confirms: true, opening: None, put_back: VecDeque::new() }
     }
 
     /// Accepts the next connection, and opens or resumes its session with no held locks or queued
@@ -117,13 +119,22 @@ impl Link {
         self.send_handshake_with(cluster_status(true)).await;
     }
 
-    /// Completes the handshake, and responds to a status query that arrived with it.
+    /// Completes the handshake, and responds to the queries that arrived with it.
     async fn send_handshake_with(&mut self, status: response::Body) {
         let mut handshake = BytesMut::new();
         native::greet(&mut handshake);
-        if let Some(query) = self.frames.next_message().unwrap() {
-            assert!(matches!(query.body, Some(request::Body::ClusterStatus(_))), "{query:?}");
-            handshake.extend(frame(query.id, status));
+        while let Some(query) = self.frames.next_message().unwrap() {
+            let body = match (&query.body, &self.opening) {
+                (Some(request::Body::ClusterStatus(_)), _) => status.clone(),
+                (Some(request::Body::GetOpening(_)), Some(it)) => {
+                    response::Body::Opening(it.clone())
+                }
+                (Some(request::Body::GetOpening(_) | request::Body::Replay(_)), _) => {
+                    response::Body::Done(native::Done {})
+                }
+                _ => panic!("{query:?}"),
+            };
+            handshake.extend(frame(query.id, body));
         }
         self.stream.write_all(&handshake).await.unwrap();
     }

@@ -235,9 +235,11 @@ async fn server_that_does_not_report_its_cluster_receives_no_request() {
     let client = builder.ttl(Duration::from_secs(2)).connect_lazy().unwrap();
     let pending = acquire(&client, "a");
     let mut link = slow.accept_without_handshake().await;
+    let opening = link.next().await;
     let query = link.next().await;
     assert!(matches!(query.body, Some(request::Body::ClusterStatus(_))), "{query:?}");
     link.send_handshake().await;
+    link.send_done(opening.id).await;
     assert_eq!(soon("EOF", link.try_next()).await, None);
     pending.abort();
 }

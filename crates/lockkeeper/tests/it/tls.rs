@@ -194,9 +194,8 @@ async fn rejected_client_certificate_produces_a_descriptive_error() {
     let wait_for_error = async |part: &str| {
         loop {
             let client = Client::builder().url(&url).connect_timeout(Duration::from_secs(1));
-            let client = client.connect().await.unwrap();
             // On a busy machine, the error may be a timeout instead. Retry in that case.
-            if client.admin().cluster().await.unwrap_err().to_string().contains(part) {
+            if client.connect().await.unwrap_err().to_string().contains(part) {
                 return;
             }
         }

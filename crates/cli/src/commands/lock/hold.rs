@@ -116,6 +116,7 @@ pub(crate) async fn release(
     progress: &mut Progress,
 ) -> Result<u8, Failure> {
     let left = guards.iter().map(|guard| guard.remaining()).max().unwrap_or_default();
+    client.iter().for_each(Client::close_with_last_release);
     let close = async {
         if let Some(client) = client {
             client.close().await;

@@ -264,6 +264,7 @@ pub(crate) async fn attempt(
                 Some(recorder) => deliver(recorder, &lease, held_until, receiver).await.err(),
                 None => None,
             };
+            client.iter().for_each(Client::close_with_last_release);
             conclude(plan, attempt, Ran { result, recorder, unwritten }, receiver, progress).await
         }
     };

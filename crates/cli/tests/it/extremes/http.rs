@@ -3,6 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
+use lockkeeper_api::detached::HANDLE_START_HEADER;
 use lockkeeper_test_support::cluster::Cluster;
 use serde_json::{Value, json};
 
@@ -109,6 +110,12 @@ pub(super) fn scripts() -> Vec<Script> {
     scripts.extend(lists.map(|route| Script::new([(route, json!({}))])));
     let open_job = json!({ "name": "$name", "open": { "ttl_ms": 600_000 } });
     scripts.push(Script::new([("POST /once/open", open_job)]));
+
+    let created = json!({
+        "handle": "$created", "name": "$name", "ttl_ms": 600_000, "open": { "ttl_ms": 600_000 },
+    });
+    let routes = ["POST /acquire", "POST /once/begin"];
+    scripts.extend(routes.map(|route| Script::new([open(), (route, created.clone())])));
     scripts
 }
 
@@ -150,7 +157,13 @@ impl Client for Http {
             return Err(response);
         }
         assert!(response.starts_with("HTTP/1.0 200"), "{request}: {response}");
-        let (_, body) = response.split_once("\r\n\r\n").expect("a body");
+        let (head, body) = response.split_once("\r\n\r\n").expect("a body");
+        let start = head.lines().find_map(|it| it.strip_prefix(HANDLE_START_HEADER));
+        if let Some(start) = start.and_then(|it| it.strip_prefix(": ")) {
+            let session = variables["$session"].as_u64().unwrap_or(1);
+            variables
+                .insert("$created".to_owned(), json!(format!("{start}{session:016x}{:032}", 1)));
+        }
         let body: Value = serde_json::from_str(body).expect("JSON");
         for name in ["handle", "token"] {
             variables.extend(body.get(name).map(|value| (format!("${name}"), value.clone())));

@@ -5,6 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::LazyLock;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::BytesMut;
 use lockkeeper_test_support::cluster::Cluster;
 use lockkeeper_wire::native::refused::Code;
@@ -40,7 +41,12 @@ pub(super) fn fields() -> Vec<Field> {
         }
     }
     // `acquire` rejects every schedule, and `begin_once` with a schedule equals `begin_run`.
-    let skipped = [("acquire", "/begin/schedule"), ("begin_once", "/schedule")];
+    let skipped = [
+        ("acquire", "/begin/schedule"),
+        ("open_and_acquire", "/acquire/begin/schedule"),
+        ("replay", "/begin/schedule"),
+        ("begin_once", "/schedule"),
+    ];
     fields.retain(|field| !skipped.contains(&(&field.request, &field.parent)));
     fields
 }
@@ -79,6 +85,8 @@ pub(super) fn scripts() -> Vec<Script> {
     let change = |change: Value| ("set_access", json!({ "changes": [change] }));
     let rule = || json!({ "id": "anyone", "right": "READ", "name": "$name" });
     let member = || json!({ "node": 2, "peer_address": "$peer" });
+    let abandon =
+        ("abandon_opening", json!({ "session": "$session", "secret": SECRET, "acquire": 9 }));
     let with_lock = [
         ("reenter", json!({ "lock": "$name", "token": "$token" })),
         ("confirm", held()),
@@ -108,6 +116,7 @@ pub(super) fn scripts() -> Vec<Script> {
     scripts.extend(with_lock.map(|step| Script::new([open(), acquire(), step])));
     scripts.extend(alone.map(|step| Script::new([step])));
     scripts.extend([
+        Script::new([get_opening(), open_and_acquire(permits.clone()), abandon]),
         Script::new([open(), ("acquire", permits), ("resume_session", with_secret())]),
         Script::new([change(json!({ "allow": rule() })), change(json!({ "withdraw": rule() }))]),
         Script::new([("watch", json!({})), ("stop_watch", json!({ "watch": 1 }))]),
@@ -123,6 +132,18 @@ fn open() -> (&'static str, Value) {
 
 fn acquire() -> (&'static str, Value) {
     ("acquire", json!({ "lock": "$name" }))
+}
+
+fn get_opening() -> (&'static str, Value) {
+    ("get_opening", json!({}))
+}
+
+/// The acquire request has the number 9, which no other request of a script has.
+fn open_and_acquire(acquire: Value) -> (&'static str, Value) {
+    let mut body = json!({ "open": open().1, "id": 9 });
+    body["opening"] = json!({ "cluster": "$cluster", "revision": "$revision" });
+    body["acquire"] = acquire;
+    ("open_and_acquire", body)
 }
 
 fn job_scripts() -> Vec<Script> {
@@ -148,7 +169,11 @@ fn job_scripts() -> Vec<Script> {
     let key = json!({ "name": "$name", "if_token": "$token" });
     let resolved = json!({ "name": "$name", "if_token": "$token", "completed": {} });
     let acknowledged = json!({ "name": "$name", "acknowledged_stamp_ms": 1 });
+    let close = json!({ "acquire": "$acquire", "end": fail().1 });
     let mut scripts = vec![
+        Script::new([get_opening(), open_and_acquire(combined(run(0)).1)]),
+        Script::new([open(), combined(run(0)), ("release_and_close", close)]),
+        Script::new([("replay", combined(run(0)).1)]),
         Script::new([open(), acquire(), hourly(), fail(), ("resolve_once", acknowledged)]),
         Script::new([open(), combined(run(0)), fail(), ("resolve_once", resolved)]),
         Script::new([open(), acquire(), ("begin_once", run(0)), fail(), ("forget_once", key)]),
@@ -223,6 +248,12 @@ impl Client for Native {
             Body::Granted(granted) => {
                 variables.insert("$acquire".to_owned(), json!(id));
                 variables.insert("$token".to_owned(), json!(granted.token));
+                Ok(())
+            }
+            Body::Opening(opening) => {
+                let cluster = BASE64_STANDARD.encode(opening.cluster);
+                variables.insert("$cluster".to_owned(), json!(cluster));
+                variables.insert("$revision".to_owned(), json!(opening.revision));
                 Ok(())
             }
             // A cluster of one server has no valid membership change.

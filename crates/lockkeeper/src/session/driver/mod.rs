@@ -13,6 +13,7 @@
 //! - **Timeouts.** A request fails if no server could process it within `connect_timeout`.
 
 mod nearest;
+mod opening;
 mod replies;
 mod standby;
 mod undo;
@@ -30,6 +31,7 @@ use lockkeeper_wire::native::{self, request};
 use tokio::io::AsyncReadExt;
 
 use self::nearest::{Nearest, Probe};
+use self::opening::{ABANDON_ID, CombinedOpen, FIRST_REQUEST_WAIT};
 use self::standby::Standby;
 use crate::clock::{Alarm, Boottime, Moment};
 use crate::error::{Error, LossReason};
@@ -62,8 +64,9 @@ pub(crate) struct Driver {
     unserved_since: Option<Boottime>,
     /// When the driver was created.
     created_at: Boottime,
-    /// When the first `OpenSession` request was sent. The lease cannot have started earlier.
+    /// When the first request to open the session was sent. The lease cannot have started earlier.
     opened: Option<Boottime>,
+    combined: CombinedOpen,
     /// The heartbeats that were sent on this connection and are not confirmed yet, oldest first.
     unconfirmed: VecDeque<(u64, Boottime)>,
     /// When the latest heartbeat was sent, on any connection.
@@ -138,10 +141,16 @@ impl Driver {
             .alarm()
             .map_err(|error| Error::Config(format!("cannot create a timer: {error}")))?;
         let now = clock.boottime();
+        let (combined, wait) = match shared.settings.sessions {
+            None => (CombinedOpen::Untried, FIRST_REQUEST_WAIT),
+            Some(_) => (CombinedOpen::Over, Duration::ZERO),
+        };
+
         Ok(Self {
             shared,
             alarm,
-            link: Link::Down(now),
+            link: Link::Down(now + wait),
+            combined,
             first,
             nearest: Nearest::default(),
             suspect: None,
@@ -247,7 +256,7 @@ impl Driver {
                 self.receive(state, now);
             }
             Event::Nearer(reached) => {
-                let (session, server) = (self.shared.id, &reached.server);
+                let (session, server) = (self.shared.id(), &reached.server);
                 tracing::info!(%session, %server, "reconnected to a nearer server");
                 state.unbind();
                 self.resend_at = None;
@@ -279,7 +288,7 @@ impl Driver {
                 LossReason::Expired { .. } if state.requests.any_revoked() => LossReason::Revoked,
                 reason => reason,
             };
-            tracing::warn!(session = %self.shared.id, %reason, "session lost");
+            tracing::warn!(session = %self.shared.id(), %reason, "session lost");
             let (settings, cancellations) = (&self.shared.settings, state.requests.late_undos());
             if settings.sessions.is_none() && !cancellations.is_empty() {
                 settings.background.spawn(undo::run(Arc::clone(&self.shared), cancellations));
@@ -318,29 +327,17 @@ impl Driver {
     /// Starts using a new connection, and sends the request that opens, resumes or ends the
     /// session.
     fn start_session_handshake(&mut self, reached: Reached, state: &mut State, now: Moment) {
-        let shared = &self.shared;
-        let (session, secret) = (shared.id.0, shared.secret.to_vec());
-        let body = match &state.phase {
-            Phase::Opening => {
-                self.opened.get_or_insert(now.boottime);
-                if matches!(state.connection_error, Error::Unreachable { .. }) {
-                    state.connection_error = not_opened(&reached.server);
-                }
-                request::Body::OpenSession(native::OpenSession {
-                    session,
-                    secret,
-                    ttl_ms: u32::try_from(shared.settings.ttl.as_millis()).unwrap_or(u32::MAX),
-                    owner: Some(shared.settings.owner.clone().into()),
-                    supports_gateway: false,
-                })
-            }
-            Phase::Closing { .. } => end_session(shared),
-            Phase::Open | Phase::Over(_) => resume_session(shared),
-        };
-        let request = state.unnumbered(body);
         let mut output = BytesMut::new();
-        write_frame(&request, &mut output);
-        self.use_connection(reached, request.id, output, state, now);
+        self.give_up_combined_open(state);
+        self.write_abandonment(&mut output);
+
+        let body = match &state.phase {
+            Phase::Opening => Some(self.open_request(&reached, state, now)),
+            Phase::Closing { .. } => self.opened.map(|_| end_session(&self.shared)),
+            Phase::Open | Phase::Over(_) => Some(resume_session(&self.shared)),
+        };
+        let handshake = write_handshake(body.map(|body| state.unnumbered(body)), &mut output);
+        self.use_connection(reached, handshake, output, state, now);
     }
 
     /// Makes `reached` the current connection, which waits for the response to `handshake`.
@@ -383,7 +380,7 @@ impl Driver {
 
     /// Closes the connection and schedules an attempt on the next server.
     fn disconnect(&mut self, why: Error, state: &mut State, now: Moment) {
-        tracing::debug!(session = %self.shared.id, %why, "closing the failed connection");
+        tracing::debug!(session = %self.shared.id(), %why, "closing the failed connection");
         self.record_error(why, state);
         self.unserved(&state.connection_error, state, now);
         state.unbind();
@@ -417,7 +414,16 @@ impl Driver {
     }
 
     /// Handles the server's confirmation that the session is bound to this connection.
-    fn attached(&mut self, session: &native::SessionState, state: &mut State, now: Moment) {
+    ///
+    /// # Errors
+    ///
+    /// Fails if a combined open has taken so long that the lease is nearly over.
+    fn attached(
+        &mut self,
+        session: &native::SessionState,
+        state: &mut State,
+        now: Moment,
+    ) -> Result<(), Error> {
         let boot_id = self.shared.settings.clock.boot_id();
         Counters::count(&self.shared.settings.counters.connections);
         state.is_same_boot = !boot_id.is_empty() && session.boot_id == boot_id;
@@ -430,15 +436,19 @@ impl Driver {
             let mut lease = Lease::new(self.shared.settings.ttl, begun, now);
             if lease.state_at(now.boottime) == lease::State::Held {
                 self.open(begun, state, now);
+            } else if matches!(self.combined, CombinedOpen::Sent(_)) {
+                let message = "the servers took too long to open a session".to_owned();
+                return Err(Error::Unavailable { message });
             }
         } else {
             state.requests.reconcile(session, &mut self.deliveries);
             if session.holds.iter().any(|hold| hold.is_revoked) {
                 self.revoked_at = Some(now.boottime);
             }
-            state.bind();
+            state.bind(None);
         }
         self.shared.revocations.notify_waiters();
+        Ok(())
     }
 
     /// Marks the session as open, with a lease that starts at `begun`. If that lease has already
@@ -448,7 +458,10 @@ impl Driver {
         if lease.state_at(now.boottime).is_held() {
             state.lease = Some(lease);
             state.phase = Phase::Open;
-            state.bind();
+            state.bind(match std::mem::replace(&mut self.combined, CombinedOpen::Over) {
+                CombinedOpen::Sent(acquire) => Some(acquire),
+                _ => None,
+            });
         }
     }
 }
@@ -462,12 +475,18 @@ fn not_opened(server: &Server) -> Error {
     Error::Unavailable { message }
 }
 
+/// Writes a handshake, and returns its ID. A session that was never opened under its present ID
+/// has none, and closes as soon as its old ID is abandoned.
+fn write_handshake(request: Option<native::Request>, out: &mut BytesMut) -> u64 {
+    request.inspect(|request| write_frame(request, out)).map_or(ABANDON_ID, |request| request.id)
+}
+
 fn resume_session(shared: &Shared) -> request::Body {
-    let (session, secret) = (shared.id.0, shared.secret.to_vec());
+    let (session, secret) = (shared.id().0, shared.secret.to_vec());
     request::Body::ResumeSession(native::ResumeSession { session, secret })
 }
 
 fn end_session(shared: &Shared) -> request::Body {
-    let (session, secret) = (shared.id.0, shared.secret.to_vec());
+    let (session, secret) = (shared.id().0, shared.secret.to_vec());
     request::Body::EndSession(native::EndSession { session, secret })
 }

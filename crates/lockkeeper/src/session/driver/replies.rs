@@ -8,6 +8,7 @@ use lockkeeper_core::mutation::{Mutation, mutated};
 use lockkeeper_types::responses;
 use lockkeeper_wire::native::{refused, response};
 
+use super::opening::{ABANDON_ID, CombinedOpen};
 use super::{Driver, Link};
 use crate::clock::Moment;
 use crate::error::Error;
@@ -63,6 +64,10 @@ impl Driver {
         if id == 0 {
             return self.take_event(body, state, now);
         }
+        if id < UNNUMBERED && state.lease.is_none() {
+            // The response belongs to a combined open that the client has abandoned.
+            return Ok(());
+        }
         if id < UNNUMBERED {
             if self.revoked_at.is_some() && matches!(body, response::Body::Released(_)) {
                 self.is_revocation_over |= !state.requests.any_revoked();
@@ -75,6 +80,10 @@ impl Driver {
                 }
                 Verdict::Postponed(why) => self.postponed(why, state, now),
                 Verdict::SessionGone => Err(self.session_ended("", state, now)),
+                Verdict::Closed => {
+                    state.requests.complete_releases(&mut self.deliveries);
+                    Err(Break::Over(Error::Closed))
+                }
             };
         }
         match body {
@@ -87,6 +96,7 @@ impl Driver {
             body if self.is_handshake(id) => {
                 return self.handle_handshake_response(body, state, now);
             }
+            body if id == ABANDON_ID => self.abandoned(body).map_err(Break::Link)?,
             body => state.complete_query(id, body.clone()),
         }
         Ok(())
@@ -180,16 +190,23 @@ impl Driver {
                         return Ok(());
                     }
                 }
-                self.attached(part, state, now);
-                Ok(())
+                self.attached(part, state, now).map_err(Break::Link)
             }
-            response::Body::Done(_) => Err(Break::Over(Error::Closed)),
+            response::Body::Done(_) | response::Body::Released(_) => {
+                Err(Break::Over(Error::Closed))
+            }
             response::Body::Unavailable(why) => Err(Break::Link(responses::unavailable(why))),
             response::Body::Refused(rejection) => match (rejection.code(), &state.phase) {
                 (refused::Code::Overloaded, _) => {
                     Err(Break::Link(responses::refused(mem::take(rejection), String::new())))
                 }
                 (_, Phase::Closing { .. }) => Err(Break::Over(Error::Closed)),
+                (refused::Code::UnknownSession, _)
+                    if matches!(self.combined, CombinedOpen::Sent(_)) =>
+                {
+                    self.open_separately(state, now);
+                    Ok(())
+                }
                 (_, Phase::Open) => Err(self.session_ended("", state, now)),
                 _ => Err(Break::Over(responses::refused(mem::take(rejection), String::new()))),
             },
@@ -220,12 +237,18 @@ impl Driver {
         Ok(())
     }
 
-    fn session_ended(&self, reason: &str, state: &State, now: Moment) -> Break {
+    fn session_ended(&mut self, reason: &str, state: &mut State, now: Moment) -> Break {
         if matches!(state.phase, Phase::Closing { .. }) {
             return Break::Over(Error::Closed);
         }
+        // The response to the request that ended the session was lost.
+        if matches!(reason, "" | "closed") && state.requests.is_closing() {
+            state.requests.complete_releases(&mut self.deliveries);
+            return Break::Over(Error::Closed);
+        }
+
         let reason = responses::loss_reason(reason, since_renewal(state, now));
-        tracing::warn!(session = %self.shared.id, %reason, "session lost");
+        tracing::warn!(session = %self.shared.id(), %reason, "session lost");
         Break::Over(Error::Lost(reason))
     }
 }

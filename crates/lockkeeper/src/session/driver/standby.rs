@@ -140,7 +140,7 @@ impl Driver {
     /// Replaces the current connection with one on which the session state has started to arrive.
     pub(super) fn promote_standby(&mut self, reached: Reached, state: &mut State, now: Moment) {
         let (Link::Up(up), Phase::Open) = (&self.link, &state.phase) else { return };
-        let (session, from, to) = (self.shared.id, &up.server, &reached.server);
+        let (session, from, to) = (self.shared.id(), &up.server, &reached.server);
         tracing::info!(%session, %from, %to, "switched servers because a heartbeat was overdue");
         state.unbind();
         self.resend_at = None;

@@ -7,7 +7,8 @@ use std::time::Duration;
 use lockkeeper_wire::native::{self, request};
 use tokio::time::Instant;
 
-use super::{Driver, Link, end_session, not_opened};
+use super::opening::CombinedOpen;
+use super::{Driver, Link, end_session, not_opened, write_handshake};
 use crate::clock::{Boottime, Moment};
 use crate::error::Error;
 use crate::heartbeat::heartbeat_period;
@@ -69,8 +70,11 @@ impl Driver {
                 _ => self.lost_link("the server stopped responding", state, now),
             }
         }
+        let has_first_request = matches!(self.combined, CombinedOpen::Untried)
+            && self.failures == 0
+            && (state.requests.has_pending() || !state.queries.is_empty());
         if let Link::Down(until) = self.link
-            && now.boottime >= until
+            && (now.boottime >= until || has_first_request)
         {
             let settings = Arc::clone(&self.shared.settings);
             let first = self.first.take();
@@ -182,20 +186,24 @@ impl Driver {
     }
 
     fn advance_close(&mut self, since: Boottime, state: &mut State, now: Moment) {
-        let never_opened = self.opened.is_none();
+        self.give_up_combined_open(state);
+        let never_opened =
+            self.opened.is_none() && !matches!(self.combined, CombinedOpen::Abandoning(_));
         let is_late = now.boottime >= since + self.shared.settings.connect_timeout;
         if never_opened || is_late {
             state.finish(Error::Closed, &mut self.deliveries);
             return;
         }
-        if let Link::Up(up) = &mut self.link
-            && !up.is_ending
-        {
+        if !matches!(&self.link, Link::Up(up) if !up.is_ending) {
+            return;
+        }
+
+        self.write_abandonment(&mut state.out);
+        let request = self.opened.map(|_| state.unnumbered(end_session(&self.shared)));
+        if let Link::Up(up) = &mut self.link {
             up.is_ending = true;
-            let request = state.unnumbered(end_session(&self.shared));
-            up.handshake = request.id;
+            up.handshake = write_handshake(request, &mut state.out);
             up.since = now.boottime;
-            write_frame(&request, &mut state.out);
         }
     }
 
@@ -229,7 +237,7 @@ impl Driver {
         }
         let left = state.lease.as_ref().map(|lease| lease.deadline().since(now.boottime));
         let locks_lost_in = left.map(tracing::field::debug);
-        let session = self.shared.id;
+        let session = self.shared.id();
         tracing::warn!(%session, %why, locks_lost_in, "no server is available");
         self.shared.outage.send_replace(Some(why.clone()));
     }
@@ -244,7 +252,7 @@ impl Driver {
                 Link::Up(up) => up.server.to_string(),
                 Link::Down(_) | Link::Dialing(_) => String::new(),
             };
-            let session = self.shared.id;
+            let session = self.shared.id();
             tracing::info!(%session, server, ?after, "a server is available again");
         }
     }

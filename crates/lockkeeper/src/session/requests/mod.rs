@@ -19,6 +19,7 @@
 //!   is queued, granted or still in flight.
 
 mod closing;
+mod combined;
 mod window;
 
 use std::collections::VecDeque;
@@ -101,6 +102,8 @@ pub(crate) struct Requests {
     is_session_revoked: bool,
     /// Whether all locks are reported as lost because the client is closing.
     is_stopping: bool,
+    /// Whether the release of the last lock also ends the session.
+    pub(super) closes_with_last_release: bool,
     /// The sequence numbers of the requests that the server could not process. These requests are
     /// retransmitted after a delay.
     postponed: Vec<u64>,
@@ -170,7 +173,8 @@ impl Requests {
             hold.is_ending = true;
             hold.publish(State::Held);
         }
-        self.window.push(request, reply, position_updates, since)
+        let closes = self.may_close_with(request.body.as_ref());
+        self.window.push(request, reply, position_updates, since, closes)
     }
 
     /// Cancels an acquire request. This removes the request from the queue, or releases the lock if
@@ -356,8 +360,8 @@ impl Hold {
 
 impl Requests {
     /// Schedules all pending requests for retransmission, in order, on a new connection.
-    pub(crate) fn restart(&mut self) {
-        self.unsent = self.window.floor();
+    pub(crate) fn restart(&mut self, carried: Option<u64>) {
+        self.unsent = carried.map_or_else(|| self.window.floor(), |number| number + 1);
         self.postponed.clear();
     }
 
@@ -413,6 +417,8 @@ pub(crate) enum Verdict {
     Postponed(Error),
     /// The server no longer knows the session.
     SessionGone,
+    /// The request has received its response, and has ended the session.
+    Closed,
 }
 
 impl Requests {
@@ -445,10 +451,11 @@ impl Requests {
             self.postponed.push(number);
             return Verdict::Postponed(why);
         }
+        let is_closed = open.closes && !matches!(body, response::Body::Refused(_));
         if let Some(open) = self.window.take(number) {
             self.settle(number, open, body, out);
         }
-        Verdict::Settled
+        if is_closed { Verdict::Closed } else { Verdict::Settled }
     }
 
     /// Records why a queued request was rejected, for use when the request is removed.
@@ -489,6 +496,7 @@ impl Requests {
                 }
                 Ok(Outcome::Released { remaining: released.remaining })
             }
+            response::Body::Done(_) if open.closes => Err(Error::Lost(LossReason::Forced)),
             response::Body::Done(_) => Ok(Outcome::Done),
             response::Body::Begun(begun) => Ok(Outcome::Begun(mem::take(begun))),
             response::Body::Refused(rejection) if open.copies > 1 && !is_final(rejection) => {

@@ -6,6 +6,7 @@ use std::hash::{BuildHasherDefault, Hasher};
 use bytes::BytesMut;
 use lockkeeper_wire::native::{Request, request};
 
+use super::combined::with_close;
 use super::{PositionSender, ReplyTo};
 use crate::clock::Boottime;
 use crate::error::Error;
@@ -34,6 +35,7 @@ impl Window {
         reply: Option<ReplyTo>,
         position_updates: Option<PositionSender>,
         since: Boottime,
+        closes: bool,
     ) -> u64 {
         let id = self.end();
         request.id = id;
@@ -46,6 +48,7 @@ impl Window {
             copies: 0,
             is_abandoned: false,
             is_revoked: false,
+            closes,
         }));
         id
     }
@@ -102,7 +105,10 @@ impl Window {
         if let Some(open) = self.get_mut(number) {
             open.request.floor = floor;
             open.copies = open.copies.saturating_add(1);
-            write_frame(&open.request, out);
+            match open.request.body.as_ref().filter(|_| open.closes).and_then(with_close) {
+                Some(body) => write_frame(&Request { id: number, floor, body: Some(body) }, out),
+                None => write_frame(&open.request, out),
+            }
         }
     }
 }
@@ -124,6 +130,8 @@ pub(super) struct Open {
     pub(super) is_abandoned: bool,
     /// Whether an operator has revoked the lock that an earlier copy of the request acquired.
     pub(super) is_revoked: bool,
+    /// Whether the request also ends the session.
+    pub(super) closes: bool,
 }
 
 impl Open {
