@@ -171,7 +171,7 @@ soak: tools packages ## Runs the randomized tests with new seeds, and rolling up
 ## Checks that the simulator detects bugs injected into the node, front end and client. Run after
 ## changing the simulator or its checkers. Prints the first seed that detects each bug.
 proof: ## Checks that the simulator detects injected bugs
-	MUTATION_COUNTS=1 cargo test --profile hunt --package lockkeeper-sim --features mutations --test mutations --test it -- --show-output
+	MUTATION_COUNTS=1 cargo test --profile hunt --package lockkeeper-sim --features mutations --lib --test mutations --test it -- --show-output
 
 NEMESIS := $(CARGO_TEST) --test nemesis --
 

@@ -47,3 +47,11 @@ fn scenarios_detect_a_zookeeper_session_that_is_resumed_without_confirmation() {
     let expected = "a server resumed a session that the leader had decided to expire";
     assert!(violations.iter().any(|it| it.message == expected), "{violations:?}");
 }
+
+#[test]
+fn scenarios_detect_a_delayed_copy_that_opens_a_session_again() {
+    let options = Options { suite: Suite::Scenarios, ..Options::default() };
+    let violations = Mutation::ReopenSpentSession.during(|| run_seed(1, &options)).violations;
+    let expected = "a delayed copy opened a session again";
+    assert!(violations.iter().any(|it| it.message == expected), "{violations:?}");
+}

@@ -5,6 +5,7 @@
 //! not reach the state that it is meant to test.
 
 mod cluster;
+mod delayed_opening;
 mod deposed_leader;
 mod elections;
 pub(super) mod fault_pairs;
@@ -28,7 +29,7 @@ use crate::rng::Rng;
 /// A function that runs one scenario. It returns a description of the violation if it finds one.
 type Scenario = fn(&mut Cluster) -> Result<(), String>;
 
-const SCENARIOS: [(&str, Scenario); 8] = [
+const SCENARIOS: [(&str, Scenario); 9] = [
     ("delayed-acks-read", deposed_leader::serves_no_stale_read),
     ("delayed-acks-heartbeat", deposed_leader::renews_no_expired_session),
     ("delayed-acks-renewal", deposed_leader::renews_no_expired_lease),
@@ -37,6 +38,7 @@ const SCENARIOS: [(&str, Scenario); 8] = [
     ("similarly-slow-disks", elections::similarly_slow_disks_cause_no_transfer),
     ("rejected-cluster-id", elections::rejected_cluster_id_is_retried_slowly),
     ("resumed-session", resumed_session::is_rejected_while_its_expiry_commits),
+    ("delayed-opening", delayed_opening::opens_no_session_again),
 ];
 
 /// Runs every scenario once, each on a new cluster.

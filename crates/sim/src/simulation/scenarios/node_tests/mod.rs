@@ -20,6 +20,8 @@ mod links;
 mod members;
 mod minimum_level;
 mod once_retention;
+#[cfg(feature = "mutations")]
+mod pairs;
 mod partial_failures;
 mod preferred_leader;
 mod renewals;
