@@ -23,6 +23,7 @@ const (
 // acquireBody is the request of `acquire` and `once/begin`.
 type acquireBody struct {
 	Handle        string          `json:"handle"`
+	Open          json.RawMessage `json:"open,omitempty"`
 	Name          string          `json:"name"`
 	TTLMs         int64           `json:"ttl_ms"`
 	WaitMs        int64           `json:"wait_ms"`
@@ -67,8 +68,6 @@ type acquisition struct {
 	resolverErr error
 	// freeSlot is called after each response.
 	freeSlot func()
-	// spares has handles for the later locks of a set.
-	spares *spareHandles
 }
 
 func (c *Client) newAcquisition(route, name string) *acquisition {
@@ -86,6 +85,8 @@ func (c *Client) lockAcquisition(name string, options []LockOption) *acquisition
 
 func (a *acquisition) isJob() bool { return a.route == "once/begin" }
 
+func (a *acquisition) isRecurring() bool { return a.body.Schedule != nil || a.body.EveryMs != nil }
+
 func (a *acquisition) isSemaphore() bool { return a.body.Permits != nil }
 
 // run returns the last response and its lease. A job that has already completed has no lease.
@@ -96,7 +97,7 @@ func (a *acquisition) run(caller context.Context) (*Lease, *response, error) {
 	ctx, finish := a.client.whileOpen(caller)
 	defer finish(nil)
 	for losses := 0; ; losses++ {
-		lease, r, err := a.useNewHandle(ctx)
+		lease, r, err := a.useNewHandle(ctx, losses == 0)
 		switch {
 		case err == nil || a.resolverErr != nil:
 			return lease, r, err
@@ -136,26 +137,30 @@ func checkName(name string) error {
 	return nil
 }
 
-func (a *acquisition) useNewHandle(ctx context.Context) (lease *Lease, r *response, err error) {
-	// The request for a spare handle has already been admitted.
-	if r, a.freeSlot, a.spares = a.spares.take(ctx), func() {}, nil; r == nil {
-		if a.freeSlot, err = a.client.admit(ctx, a.outageLimit(0)); err != nil {
-			return nil, nil, err
-		}
-		defer a.freeSlot()
-		r = a.open(ctx)
+func (a *acquisition) useNewHandle(
+	ctx context.Context, isFirst bool,
+) (lease *Lease, r *response, err error) {
+	if a.freeSlot, err = a.client.admit(ctx, a.outageLimit(0)); err != nil {
+		return nil, nil, err
 	}
-	if r.err != nil {
+	defer a.freeSlot()
+
+	if r = a.open(ctx, isFirst); r.err != nil {
 		return nil, r, r.err
 	} else if r.Completed != nil {
 		r.responseBody = *r.Completed
 		return nil, r, nil
 	}
 	a.body.Handle, a.body.Resolution = r.Handle, nil
+	isCreated := a.body.Open != nil
+
 	// This also runs if a callback panics.
 	defer func() {
 		if lease == nil && !r.endsHandle() {
 			a.client.release(a.body.Handle, a.isJob()).wait(cleanupWait)
+		} else if isCreated && r.isReplay() && r.repeated {
+			// A replay opens no session, so an earlier attempt still could.
+			a.client.release(a.body.Handle, true)
 		}
 	}()
 	for r = a.poll(ctx); r.err == nil && r.MustResolve; {
@@ -172,8 +177,16 @@ func (a *acquisition) useNewHandle(ctx context.Context) (lease *Lease, r *respon
 }
 
 // open returns a new handle, or the result of a completed one-time job.
-func (a *acquisition) open(ctx context.Context) *response {
-	if a.isJob() && a.body.Schedule == nil && a.body.EveryMs == nil {
+func (a *acquisition) open(ctx context.Context, isFirst bool) *response {
+	a.body.Open = nil
+	if isFirst && !a.isRecurring() {
+		if handle := a.client.transport.createHandle(); handle != "" {
+			a.body.Open = a.client.openBody
+			return &response{Handle: handle}
+		}
+	}
+
+	if a.isJob() && !a.isRecurring() {
 		body := mustMarshal(openJobBody{a.body.Name, a.body.Input, a.client.openBody})
 		r := a.client.transport.call(ctx, request{"once/open", fixed(body), 0, a.outageLimit(0)})
 
@@ -194,7 +207,10 @@ func (a *acquisition) poll(ctx context.Context) *response {
 	for {
 		r := a.send(ctx, wait)
 		a.freeSlot()
-		wait = firstWait
+		if a.body.Open != nil && r.rejectsOpening(a.body.Handle) {
+			r.err = errorf(ErrLost, "the handle was not opened: %v", r.err)
+		}
+		wait, a.body.Open = firstWait, nil
 		switch {
 		case r.err == nil && !r.isReplay():
 			if remaining(r.deadline(), time.Now()) >= a.client.ttl/2 || refreshes == maxRefreshes {

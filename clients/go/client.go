@@ -25,8 +25,6 @@ type Client struct {
 	transport *transport
 	openBody  []byte
 	cleanups  atomic.Int64
-	// spares counts the unused handles of all sets.
-	spares atomic.Int64
 
 	starting, finishing, longPolls, shortPolls slots
 

@@ -28,9 +28,7 @@ func (c *Client) WithLocks(
 	}
 
 	defer c.track()()
-	spares := c.openSpares(ctx, len(names)-1, first.outageLimit(0))
-	defer spares.close()
-	set := &lockSet{options: *first, names: names, work: work, spares: spares}
+	set := &lockSet{options: *first, names: names, work: work}
 
 	for {
 		// A lock can be lost while the call waits for a later one.
@@ -50,30 +48,17 @@ type lockSet struct {
 	options    acquisition
 	names      []string
 	work       func(context.Context, map[string]*Lease) error
-	spares     *spareHandles
 	hasStarted bool
 }
 
 func (s *lockSet) request(index int) *acquisition {
 	a := s.options
 	a.body.Name = s.names[index]
-	if index > 0 {
-		a.spares = s.spares
-	}
 	return &a
 }
 
 func (s *lockSet) waitForNext(ctx context.Context, held []*Lease, count int) error {
-	a := s.request(len(held))
-	a.onWait = func(position int) {
-		// The handles would count toward the session limits for as long as the call waits.
-		s.spares.release()
-		if s.options.onWait != nil {
-			s.options.onWait(position)
-		}
-	}
-
-	lease, _, err := a.run(ctx)
+	lease, _, err := s.request(len(held)).run(ctx)
 	if err != nil {
 		return err
 	}

@@ -43,6 +43,8 @@ type response struct {
 	status int
 	sentAt time.Time
 	err    error
+	// handleStart is the value of [handleStartHeader].
+	handleStart string
 	// failed means that the server gave no definite answer, so the request should be repeated.
 	failed bool
 	// misconfigured means that the failure suggests a wrong URL rather than an outage.

@@ -115,6 +115,7 @@ func (s *server) post(ctx context.Context, route string, body []byte) *response 
 		return s.unreachable(err)
 	}
 	r := &response{from: s, status: reply.StatusCode, sentAt: sentAt}
+	r.handleStart = reply.Header.Get(handleStartHeader)
 	if json.Unmarshal(data, &r.responseBody) != nil {
 		r.responseBody = responseBody{}
 	}

@@ -35,6 +35,10 @@ type transport struct {
 	// outage is the last failure of a call, unless a definite response has followed it.
 	outage         atomic.Pointer[Error]
 	isOutageLogged atomic.Bool
+	// hasChosenServer is set by the first definite response.
+	hasChosenServer atomic.Bool
+	// handleStart is the latest start of a handle that the client may create, or nil.
+	handleStart atomic.Pointer[string]
 }
 
 type request struct {
@@ -161,6 +165,8 @@ func (t *transport) judge(l *lane, a attempt, r *response) *response {
 	}
 	if !r.failed {
 		r.from.markAnswered()
+		t.learnHandleStart(r)
+		t.preferNearest(r)
 	} else if !r.timedOut || a.wait <= firstWait {
 		t.failOver(l, r.from)
 	}

@@ -1,12 +1,14 @@
 package integration
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"io"
 	"net/http"
 	"regexp"
 	"strconv"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -116,19 +118,56 @@ func TestSetsThatDoNotWaitNeverBothFail(t *testing.T) {
 	}
 }
 
-func TestSetReplacesHandlesThatHaveExpiredUnused(t *testing.T) {
+func TestCallsOpenTheirHandlesWithTheirFirstRequest(t *testing.T) {
 	server, _ := start(t, longTTL)
-	var hasExpired atomic.Bool
+	var hasOpened atomic.Bool
 	client := connect(t, proxy(t, server.URL, func(e *exchange) {
-		if e.forward(); e.route == "acquire" && !hasExpired.Load() {
-			// Only the first lock's handle is renewed, by each repetition of this request.
-			if hasExpired.Store(metric(server, "sessions") == 1); !hasExpired.Load() {
-				e.fail()
-			}
+		if strings.HasSuffix(e.route, "open") || bytes.Contains(e.body, []byte(`open","body"`)) {
+			hasOpened.Store(true)
 		}
-	}), lk.TTL(shortTTL))
+		e.forward()
+	}), lk.TTL(longTTL))
+
+	// The client needs one response first, from a server that has raised its feature level.
+	eventually(t, func() bool {
+		is(t, client.WithLock(ctx, "a", nothing), nil)
+		return !hasOpened.Swap(false)
+	})
 	is(t, client.WithLocks(ctx, setOf(4), nothingInSet), nil)
-	equal(t, hasExpired.Load(), true)
+	equal(t, once(t, client, "b", 1), 1)
+	equal(t, once(t, client, "b", 2), 1)
+	equal(t, hasOpened.Load(), false)
+	eventually(t, func() bool { return metric(server, "sessions") == 0 })
+}
+
+func TestDelayedOpeningAcquiresNothingAfterItsCallHasEnded(t *testing.T) {
+	server, _ := start(t, longTTL)
+	delayed, isReleased := make(chan *exchange, 1), atomic.Bool{}
+	client := connect(t, proxy(t, server.URL, func(e *exchange) {
+		if bytes.Contains(e.body, []byte(`"name":"late"`)) {
+			select {
+			case delayed <- &exchange{route: e.route, upstream: e.upstream, body: e.body}:
+			default:
+			}
+			<-e.abandoned
+			return
+		}
+		e.forward()
+		isReleased.Store(e.route == "release")
+	}), lk.TTL(longTTL))
+	is(t, client.WithLock(ctx, "a", nothing), nil)
+	isReleased.Store(false)
+
+	caller, cancel := context.WithCancel(ctx)
+	result := async(func() error { return client.WithLock(caller, "late", nothing) })
+	request := receive(t, delayed)
+	cancel()
+	is(t, receive(t, result), context.Canceled)
+	eventually(t, isReleased.Load)
+
+	request.forward()
+	equal(t, request.status, http.StatusGone)
+	equal(t, metric(server, "sessions"), 0)
 }
 
 func TestSetRejectsALockThatItsCallerHolds(t *testing.T) {

@@ -9,11 +9,14 @@ import (
 	"testing"
 )
 
+const handleStartHeader = "Lockkeeper-Handle-Start"
+
 // exchange is a request at the proxy. The client receives its status and reply.
 type exchange struct {
 	route, upstream string
 	body, reply     []byte
 	status          int
+	handleStart     []string
 	// abandoned is closed when the client disconnects.
 	abandoned <-chan struct{}
 }
@@ -23,12 +26,14 @@ func (e *exchange) forward() {
 	response, err := http.Post(e.upstream+e.route, "application/json", bytes.NewReader(e.body))
 	if err == nil {
 		defer response.Body.Close()
-		e.status = response.StatusCode
+		e.status, e.handleStart = response.StatusCode, response.Header[handleStartHeader]
 		e.reply, _ = io.ReadAll(response.Body)
 	}
 }
 
-func (e *exchange) fail() { e.status, e.reply = 502, []byte("<h1>Bad Gateway</h1>") }
+func (e *exchange) fail() {
+	e.status, e.reply, e.handleStart = 502, []byte("<h1>Bad Gateway</h1>"), nil
+}
 
 func address(url string) string { return strings.TrimPrefix(url, "lockkeeper://") }
 
@@ -40,6 +45,7 @@ func proxy(t *testing.T, url string, handle func(*exchange)) string {
 		e.body, _ = io.ReadAll(r.Body)
 		e.fail()
 		handle(e)
+		w.Header()[handleStartHeader] = e.handleStart
 		w.WriteHeader(e.status)
 		w.Write(e.reply)
 	}))

@@ -151,3 +151,15 @@ func (c *certificate) directory(t *testing.T, ca *certificate) string {
 	write(t, directory, "tls.key", c.keyPEM)
 	return directory
 }
+
+func TestSetAboveItsSessionQuotaLeavesNoHandle(t *testing.T) {
+	server := startWithClusterCA(t)
+	token := server.access("token", "ci", "write", "*")
+	server.access("quota", "ci", "--sessions", "3")
+	client := connect(t, "lockkeeper://"+token+"@"+address(server.url), lk.TTL(longTTL))
+
+	is(t, client.WithLocks(ctx, setOf(6), nothingInSet), lk.ErrFull)
+	eventually(t, func() bool {
+		return client.WithLocks(ctx, setOf(3), nothingInSet, lk.Wait(0)) == nil
+	})
+}

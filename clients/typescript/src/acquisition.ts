@@ -2,11 +2,12 @@
 
 import type { Call } from "./call";
 import { now, wallNow } from "./clock";
-import { LockkeeperError, TimeoutError, UnavailableError } from "./errors";
+import { LockkeeperError, LostError, TimeoutError, UnavailableError } from "./errors";
 import type { Hold } from "./hold";
 import type { LeaseState } from "./lease-state";
 import type { Body, Route } from "./responses";
 import { CONNECT_TIMEOUT_MS, duration } from "./settings";
+import { clusterOf } from "./survey";
 import type { Reply, Request } from "./transport";
 import { backOff, join, race } from "./waits";
 
@@ -32,6 +33,8 @@ export class Acquisition {
   readonly #calledAt = wallNow();
   #state: LeaseState | undefined;
   #replaces: string[] = [];
+  /** Set until the first response for a handle that this client has created. */
+  #opening: { open: object; since: number } | undefined;
 
   constructor(
     private readonly call: Call,
@@ -51,9 +54,7 @@ export class Acquisition {
       for (let losses = 0; ; losses++) {
         // A resolver's hold has ended, but its handle is renewed again for the resolution.
         const previous = this.#state;
-        const spare = losses === 0 && this.call.takeSpare && await this.call.takeSpare(signal);
-        const { handle, completed }: Body =
-          previous ?? (spare ? { handle: spare } : await this.#open());
+        const { handle, completed }: Body = previous ?? await this.#open(losses === 0);
         if (completed) {
           this.call.admission.leave(this);
           signal.throwIfAborted();
@@ -82,12 +83,6 @@ export class Acquisition {
       await this.abandon();
       throw explained;
     }
-  }
-
-  /** Only opens a handle, for another acquisition. Resolves to undefined after any error. */
-  openSpare(): Promise<string | undefined> {
-    return this.#open().then(({ handle }) => handle, () => undefined)
-      .finally(() => this.call.admission.leave(this));
   }
 
   /** Gives up before any work has started. */
@@ -123,15 +118,22 @@ export class Acquisition {
   }
 
   /** Resolves to a new handle, or to the result of a completed one-time job. */
-  async #open(): Promise<Body> {
-    const { renewer, signal } = this.call;
+  async #open(isFirst: boolean): Promise<Body> {
+    const { renewer, signal, transport } = this.call;
     signal.throwIfAborted();
     await race(renewer.prepare(), Infinity, signal);
     const since = await this.#enter();
     const { owner, ttlMs } = this.call.settings;
     const [open, { input, schedule, every_ms }] = [{ ...owner, ttl_ms: ttlMs }, this.fields];
+    const isRecurring = Boolean(schedule ?? every_ms);
+    const handle = isFirst && !isRecurring ? transport.createHandle() : undefined;
+    if (handle) {
+      this.#opening = { open, since };
+      return { handle };
+    }
+
     let reply;
-    if (this.route === "once/begin" && !schedule && !every_ms) {
+    if (this.route === "once/begin" && !isRecurring) {
       reply = await this.#send("once/open", () => ({ name: this.call.name, input, open }), since);
     }
 
@@ -148,7 +150,9 @@ export class Acquisition {
     const [{ options, settings }, { handle }] = [this.call, state];
     let [position, staleRetries, mayWait] = [0, 0, false];
     for (;;) {
-      const reply = await this.#send(this.route, () => this.#body(handle, mayWait, resolution));
+      const body = () => this.#body(handle, mayWait, resolution);
+      const sent = this.#send(this.route, body, this.#opening?.since);
+      const reply = this.#checkOpening(await sent, handle);
       this.call.admission.leave(this);
       this.call.shortPolls.leave(this);
       const previous = position;
@@ -173,6 +177,21 @@ export class Acquisition {
     }
   }
 
+  /** Handles the reply to a request that may have opened its handle. */
+  #checkOpening(reply: Reply, handle: string): Reply {
+    if (!this.#opening) return reply;
+    this.#opening = undefined;
+
+    // A replay opens no session, so an earlier attempt still could.
+    if (!reply.error && !hasLease(reply) && reply.isRepeat) {
+      void this.call.cleanup.release(handle, true);
+    }
+    // The owner may make the request too large, or the URL may now lead to another cluster.
+    const isForeign = reply.status === 400 && clusterOf(reply.handleStart) !== clusterOf(handle);
+    if (reply.status !== 413 && !isForeign) return reply;
+    return { ...reply, error: new LostError("the handle was not opened") };
+  }
+
   /** Waits for a slot for long polls. Resolves to false if a short poll is due first. */
   async #pause(state: LeaseState): Promise<boolean> {
     const { longPolls, shortPolls, signal, settings: { intervalMs } } = this.call;
@@ -190,7 +209,8 @@ export class Acquisition {
     // The first request returns at once, so that `onWait` is called promptly.
     const pollMs = mayWait ? Math.min(intervalMs, Math.ceil(this.#waitUntil - now())) : 1;
     const wait_ms = waitMs === 0 ? 0 : Math.max(1, pollMs);
-    const body = { handle, name, purpose, ttl_ms: ttlMs, wait_ms, ...this.fields };
+    const open = this.#opening?.open;
+    const body = { handle, open, name, purpose, ttl_ms: ttlMs, wait_ms, ...this.fields };
     if (this.route === "acquire") return body;
     const times = { called_at_ms: this.#calledAt, sent_at_ms: wallNow() };
     return { ...body, ...times, resolution, replaces: this.#replaces };

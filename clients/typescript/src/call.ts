@@ -23,8 +23,6 @@ export interface Services {
   longPolls: Admission;
   /** The requests with which the other waiters keep their positions. */
   shortPolls: Admission;
-  /** The unused handles of all sets. */
-  spares: Set<Promise<string | undefined>>;
 }
 
 export interface Call extends Services {
@@ -35,8 +33,6 @@ export interface Call extends Services {
   cancel(reason: unknown): void;
   /** The calls from this call's callback that wait for its lock without a limit. */
   reentrantCalls: Call[];
-  /** Provides an unused handle for a later lock of a set. It may have expired. */
-  takeSpare?: (signal: AbortSignal) => Promise<string | undefined>;
 }
 
 export type Outcome<T> = { value: T } | { error: unknown };

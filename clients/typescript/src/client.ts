@@ -57,7 +57,6 @@ export class Client implements AsyncDisposable {
     this.#services = {
       settings, transport, renewer, cleanup, admission: new Admission(STARTING_MAX),
       longPolls: new Admission(LONG_POLLS_MAX), shortPolls: new Admission(SHORT_POLLS_MAX),
-      spares: new Set(),
     };
   }
 

@@ -5,6 +5,7 @@ import https from "node:https";
 import type { LookupFunction } from "node:net";
 import { Addresses } from "./addresses";
 import { after } from "./clock";
+import { HANDLE_START_HEADER } from "./handle-start";
 import type { Endpoint, Target } from "./target";
 import { fetchCa, tlsOptions } from "./tls";
 import { onAbort, race } from "./waits";
@@ -25,6 +26,7 @@ export interface HttpRequest {
 export interface HttpResponse {
   status: number;
   text: string;
+  handleStart?: string | undefined;
   isAlone?: boolean;
 }
 
@@ -118,7 +120,9 @@ function readResponse(request: http.ClientRequest): Promise<HttpResponse> {
         else chunks.push(chunk);
       });
       response.on("end", () => {
-        resolve({ status: response.statusCode ?? 0, text: Buffer.concat(chunks).toString() });
+        const text = Buffer.concat(chunks).toString();
+        const handleStart = response.headers[HANDLE_START_HEADER]?.toString();
+        resolve({ status: response.statusCode ?? 0, text, handleStart });
       });
     });
   });

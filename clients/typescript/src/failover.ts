@@ -3,6 +3,7 @@
 import { after, type Instant, instant, now } from "./clock";
 import { Connections } from "./connections";
 import { describe } from "./errors";
+import { DISTANCE_MARGIN_MS, nearest } from "./nearest";
 import { type Body, isTemporary, parseBody, type Route } from "./responses";
 import type { Settings } from "./settings";
 import { ClusterCheck } from "./survey";
@@ -29,6 +30,8 @@ export interface Attempt {
 export interface Exchange {
   status: number;
   body: Body;
+  /** The start of a handle that the client may create. */
+  handleStart?: string | undefined;
   failure?: unknown;
   isTimeout?: boolean;
   sent: Instant;
@@ -53,9 +56,11 @@ export class Failover {
   #loadedAt = now();
   /** When the URL's only address last gave a definite answer. */
   #answeredAt = -Infinity;
+  #hasChosenServer: boolean;
 
   constructor(private readonly settings: FailoverSettings, seed?: Seed) {
     this.#lane = seed ? "renewals" : "calls";
+    this.#hasChosenServer = Boolean(seed);
     this.#target = seed?.target ?? loadTarget(settings.url, settings.credentials);
     this.#shared = seed?.shared ?? new Int32Array(new SharedArrayBuffer(8));
   }
@@ -101,8 +106,17 @@ export class Failover {
     });
   }
 
-  markAnswered({ isAlone, turn }: Exchange): void {
+  markAnswered(exchange: Exchange): void {
+    const { isAlone, turn } = exchange;
     if (isAlone && turn === Atomics.load(this.#shared, TURN)) this.#answeredAt = now();
+    if (!this.#hasChosenServer) this.#preferNearest(exchange);
+  }
+
+  /** If the nearest server is unusable, the client fails over as usual. */
+  #preferNearest({ target: { endpoints }, turn, sent }: Exchange): void {
+    this.#hasChosenServer = true;
+    if (turn > 0 || endpoints.length < 2 || now() - sent.monotonic < DISTANCE_MARGIN_MS) return;
+    void nearest(endpoints).then((index) => this.move(0, index));
   }
 
   /**
@@ -135,7 +149,8 @@ export class Failover {
         Atomics.store(this.#shared, LATENCY_MS, latencyMs);
       }
       const isAlone = response.isAlone && endpoints.length === 1;
-      return { ...failed, status, body: parseBody(text), isAlone };
+      const { handleStart } = response;
+      return { ...failed, status, body: parseBody(text), isAlone, handleStart };
     } catch (failure) {
       return { ...failed, failure };
     }

@@ -7,7 +7,6 @@ import { ConfigError, LostError, TimeoutError } from "./errors";
 import type { Hold } from "./hold";
 import { releaser, runStep, withHold } from "./locks";
 import { duration } from "./settings";
-import { SpareHandles } from "./spare-handles";
 import type { Lease, Leases, Work } from "./types";
 
 const NAMES_MAX = 1_000;
@@ -23,21 +22,16 @@ export function sortedNames(names: readonly string[]): string[] {
 export async function withLocks<T>(call: Call, names: string[], work: Work<Leases, T>): Promise<T> {
   names.forEach((name) => rejectDeadlock({ ...call, name }));
   const waitUntil = now() + (duration("waitMs", call.options.waitMs, 0) ?? Infinity);
-  const spares = new SpareHandles(call, names.length - 1);
-  const set = new LockSet(call, names, work, { waitUntil, spares });
+  const set = new LockSet(call, names, work, waitUntil);
 
-  try {
-    for (;;) {
-      try {
-        return await set.waitForNext({ leases: [], ends: [], signal: call.signal }, names.length);
-      } catch (error) {
-        // A lock can be lost while the call waits for a later one.
-        if (set.hasStarted || !(error instanceof LostError) || call.signal.aborted) throw error;
-        if (now() >= waitUntil) throw new TimeoutError(`timed out: ${error.message}`);
-      }
+  for (;;) {
+    try {
+      return await set.waitForNext({ leases: [], ends: [], signal: call.signal }, names.length);
+    } catch (error) {
+      // A lock can be lost while the call waits for a later one.
+      if (set.hasStarted || !(error instanceof LostError) || call.signal.aborted) throw error;
+      if (now() >= waitUntil) throw new TimeoutError(`timed out: ${error.message}`);
     }
-  } finally {
-    spares.close();
   }
 }
 
@@ -58,26 +52,19 @@ class LockSet<T> {
     private readonly call: Call,
     private readonly names: string[],
     private readonly work: Work<Leases, T>,
-    private readonly state: { waitUntil: number; spares: SpareHandles },
+    private readonly waitUntil: number,
   ) {}
 
   waitForNext(held: Held, count: number): Promise<T> {
-    const [{ options }, { waitUntil, spares }] = [this.call, this.state];
-    const waitMs = options.waitMs && Math.max(1, Math.ceil(waitUntil - now()));
-    const onWait = (position: number) => {
-      // The handles would count toward the session limits for as long as the call waits.
-      spares.release();
-      options.onWait?.(position);
-    };
+    const { options } = this.call;
+    const waitMs = options.waitMs && Math.max(1, Math.ceil(this.waitUntil - now()));
 
-    const next = this.#request(held, 0, { ...options, waitMs, onWait });
+    const next = this.#request(held, 0, { ...options, waitMs });
     return withHold(next, (hold) => this.#under(held, [hold], count));
   }
 
   #request({ leases, signal }: Held, ahead: number, options = this.call.options): Call {
-    const index = leases.length + ahead;
-    const takeSpare = index > 0 ? this.state.spares.take : undefined;
-    return { ...this.call, name: this.names[index]!, signal, options, takeSpare };
+    return { ...this.call, name: this.names[leases.length + ahead]!, signal, options };
   }
 
   /** Continues under the `granted` locks too, and then releases them. */

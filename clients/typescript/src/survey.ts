@@ -28,7 +28,7 @@ interface Verdict {
   refusal?: string;
 }
 
-const clusterOf = (handle: unknown) =>
+export const clusterOf = (handle: unknown) =>
   String(handle).replace("lkh1_", "").slice(0, SHORT_ID_LENGTH);
 const isForeign = (body?: Body) => /belongs to another cluster/.test(body?.error?.message ?? "");
 const labels = (endpoints: Endpoint[]) => endpoints.map(({ label }) => label).join(", ");
@@ -46,6 +46,11 @@ export class ClusterCheck {
   endpoints({ endpoints }: Target): Endpoint[] {
     const detour = this.#detour;
     return detour && detour.url === labels(endpoints) ? [...endpoints, detour.server] : endpoints;
+  }
+
+  /** Returns whether a handle names the client's cluster. */
+  isOwn({ token, files }: Target, handle: string): boolean {
+    return Boolean(token ?? files) || clusterOf(handle) === this.#own;
   }
 
   /** Resolves to an error if `body` is a response from the wrong cluster. */

@@ -4,6 +4,7 @@ import { Batches } from "./batches";
 import { type Instant, instant, now } from "./clock";
 import { ConfigError, describe, type LockkeeperError, UnavailableError } from "./errors";
 import { type Exchange, Failover, type FailoverSettings, type Seed } from "./failover";
+import { createHandle } from "./handle-start";
 import { type Body, classify, type Route } from "./responses";
 import { backOff, race } from "./waits";
 
@@ -34,19 +35,22 @@ export interface Reply {
   sent: Instant;
   /** Whether an earlier attempt may have taken effect. */
   isRepeat: boolean;
+  /** The start of a handle of the cluster that has responded. */
+  handleStart?: string | undefined;
 }
 
 export const isOutage = (reply: Reply) => reply.error instanceof UnavailableError;
 
 export class Transport {
   readonly failover: Failover;
-  /** When a request without a handle last succeeded, or 0 if no server has been available yet. */
+  /** When a request for a new handle last succeeded, or 0 if no server has been available yet. */
   openedAt = 0;
   readonly #batches: Batches;
   readonly #misconfigured = new Set<string>();
   /** The last failure of a call, unless a definite response has followed it. */
   #outage: LockkeeperError | undefined;
   #isOutageLogged = false;
+  #handleStart: string | undefined;
 
   constructor(private readonly settings: FailoverSettings, seed?: Seed) {
     this.failover = new Failover(settings, seed);
@@ -68,10 +72,11 @@ export class Transport {
       // The attempt outlives `signal`, or calls with short timeouts would never cause a failover.
       const attempt = this.#batches.post({ route, body, waitMs, timeoutMs, signal })
         .then(async (exchange) => {
-          const { status, body, sent, isCopied, isTimeout } = exchange;
+          const { status, body, sent, isCopied, isTimeout, handleStart } = exchange;
           const error = await this.#judge(route, fields.handle, exchange);
           const isRepeat = failures > 0 || isCopied;
-          const reply: Reply = { status, body, error, sent, isRepeat };
+          const reply: Reply = { status, body, error, sent, isRepeat, handleStart };
+          if (!isOutage(reply)) this.#learn(exchange, Boolean(fields.handle && fields.open));
           if (route !== "renew") this.#track(reply);
           const isFinal = !shouldRepeat(reply);
           if (isFinal) this.failover.markAnswered(exchange);
@@ -91,6 +96,14 @@ export class Transport {
     }
   }
 
+  /**
+   * Returns a handle that its first request opens, if the servers support that. During an outage,
+   * that request could commit after its call has failed, and would need a release.
+   */
+  createHandle(): string | undefined {
+    return this.#handleStart && !this.#outage ? createHandle(this.#handleStart) : undefined;
+  }
+
   /** Adds the current outage to the reason of a signal that has timed out. */
   explain(reason: unknown): unknown {
     this.#logOutage();
@@ -107,6 +120,12 @@ export class Transport {
     const error = objection ?? classify(route, status, body);
     if (!error && handle === undefined) this.openedAt = now();
     return error;
+  }
+
+  #learn({ handleStart, target }: Exchange, isOpening: boolean): void {
+    const isOwn = handleStart && this.failover.cluster.isOwn(target, handleStart);
+    this.#handleStart = isOwn ? handleStart : undefined;
+    if (isOpening) this.openedAt = now();
   }
 
   #unanswered(): Reply {

@@ -1,4 +1,4 @@
-// A set tries its later locks together, with handles that it has opened in advance.
+// A set tries its later locks together, and each request opens its own handle.
 
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";
@@ -55,17 +55,26 @@ describe("a set", { concurrency: true }, () => {
     }
   });
 
-  it("replaces handles that have expired unused", async (t) => {
+  it("needs no request to open a handle, like a lock and a job", async (t) => {
     const { server, metric } = await start(t);
-    let hasExpired = false;
-    const url = await startProxy(t, server.url, async ({ route, forward }) => {
-      const reply = await forward();
-      if (route !== "acquire") return reply;
-      // Only the first lock's handle is renewed.
-      hasExpired ||= await metric("sessions") === 1;
-      return hasExpired ? reply : undefined;
+    let routes = [];
+    const url = await startProxy(t, server.url, ({ route, body, forward }) => {
+      routes.push(...body.calls?.map((it) => it.route) ?? [route]);
+      return forward();
     });
-    await using client = connect(url, { ttlMs: 3_000, onWarning: () => {} });
-    assert.equal(await client.lockAll(setOf(4), () => hasExpired), true);
+    await using client = connect(url, { ttlMs: 600_000 });
+    const routesOf = async (call) => {
+      routes = [];
+      await call();
+      return routes.sort().join(" ");
+    };
+
+    // The client needs one response first, from a server that has raised its feature level.
+    await until(async () => await routesOf(() => client.lock("a", () => 1)) === "acquire release");
+    assert.equal(
+      await routesOf(() => client.lockAll(setOf(2), () => 1)), "acquire acquire release release");
+    assert.equal(await routesOf(() => client.once("b", () => 1)), "once/begin once/end");
+    assert.equal(await routesOf(() => client.once("b", () => 1)), "once/begin");
+    assert.equal(await metric("sessions"), 0);
   });
 });

@@ -32,9 +32,11 @@ describe("a client", { concurrency: 4 }, () => {
     /** Blocks a program for 2 TTLs between the grant and its response. */
     async function blockAtGrant(t, name, { before = "", after = "", meanwhile }) {
       if (kind === "resolver") await assert.rejects(rival.once(name, assert.fail));
-      let [handles, isGranted] = [0, false];
-      const url = await startProxy(t, server.url, async ({ route, body, forward }) => {
-        if (route.endsWith("open")) handles++;
+      const handles = new Set();
+      let isGranted = false;
+      const url = await startProxy(t, server.url, async ({ body, forward }) => {
+        // A slow `open` is sent twice, so only the handles that are used count.
+        if (body.handle && body.name) handles.add(body.handle);
         const reply = await forward();
         const isGrant = body.handle && body.name && (kind !== "resolver" || body.resolution);
         if (isGranted || !isGrant) return reply;
@@ -55,7 +57,7 @@ describe("a client", { concurrency: 4 }, () => {
           return 1;
         }).catch((error) => assert.equal(error, stop.signal.reason));`, url);
       assert.deepEqual(await program.exited, [0, null], program.output);
-      return { handles, output: program.output };
+      return { handles: handles.size, output: program.output };
     }
 
     it(`keeps a grant that the event loop has not read: ${kind}`, async (t) => {

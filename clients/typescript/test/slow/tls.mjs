@@ -86,6 +86,17 @@ test("a candidate retries while its session quota is used up", async (t) => {
   assert.equal(await client.keepRunning("b", lease.remainingMs), 0);
 });
 
+test("a set above its session quota leaves no handle", async (t) => {
+  await cli("cert", "new", "f.pem");
+  const [server] = await startCluster(t, 1, ["--tls", "f.pem"]);
+  const accessToken = await newToken(server, "write", "*");
+  await cli("--url", server.admin, "access", "quota", "ci", "--sessions", "3");
+  const client = connect(server.url, { accessToken, ttlMs: 600_000 });
+
+  await assert.rejects(client.lockAll([..."abcdef"], assert.fail), { code: "LK-FULL" });
+  await until(() => client.lockAll([..."abc"], { waitMs: 0 }, () => true).catch(() => false));
+});
+
 test("an external CA supports client certificates, and host names are verified", async (t) => {
   await issue("root");
   await issue("server", "root", "IP:127.0.0.1,DNS:peer");

@@ -16,10 +16,11 @@ export async function startProxy(t, upstream, handle) {
       const url = upstream.replace("lockkeeper:", "http:") + request.url;
       const sent = http.request(url, { method: "POST", headers: request.headers });
       const [reply] = await once(sent.end(JSON.stringify(body)), "response");
-      return { status: reply.statusCode, text: await text(reply) };
+      const headers = Object.entries(reply.headers).filter(([it]) => it.startsWith("lockkeeper-"));
+      return { status: reply.statusCode, headers, text: await text(reply) };
     };
     const reply = await handle({ route, body, forward });
-    if (reply) response.writeHead(reply.status).end(reply.text);
+    if (reply) response.writeHead(reply.status, reply.headers?.flat()).end(reply.text);
     else response.destroy();
   };
   const proxy = http.createServer((...pair) => serve(...pair).catch(() => pair[1].destroy()));
