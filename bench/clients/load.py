@@ -53,7 +53,7 @@ async def serve_tasks(url: str) -> None:
     async with aio.connect(url) as client:
         # Nothing else runs in the event loop, so reading may block it.
         for request in requests():
-            operations = [prepare(client, request, worker) for worker in range(request.workers)]
+            operations = [prepare(url, client, request, it) for it in range(request.workers)]
             start = time.monotonic()
             tasks = (repeat_task(it, start + request.seconds) for it in operations)
             print(sum(await asyncio.gather(*tasks)), time.monotonic() - start, flush=True)

@@ -8,9 +8,14 @@ from request import PERMITS, Operation, Prepare, Request, entering
 def connect(url: str) -> Prepare:
     client = lockkeeper.connect(url)
 
+    def first_lock(name: str) -> None:
+        with lockkeeper.connect(url) as new, new.lock(name):
+            pass
+
     def prepare(request: Request, worker: int) -> Operation:
         prefix = request.prefix
         operations: dict[str, Operation] = {
+            "connects": lambda: first_lock(request.name(worker)),
             "locks": entering(lambda: client.lock(request.name(worker))),
             "handovers": entering(lambda: client.lock(prefix)),
             "readers": entering(lambda: client.lock(prefix, shared=True)),

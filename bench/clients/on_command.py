@@ -2,18 +2,23 @@
 
 import subprocess
 
-from request import PERMITS, Operation, Prepare, Request
+from request import PERMITS, Operation, Prepare, Request, starting
 
 
 def connect(url: str) -> Prepare:
+    def words(command: str, *arguments: object) -> list[str]:
+        return ["lockkeeper", command, "--quiet", "--url", url, *map(str, arguments)]
+
     def run(command: str, *arguments: object) -> None:
-        words = ["lockkeeper", command, "--quiet", "--url", url, *map(str, arguments)]
-        subprocess.run(words, check=True, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+        line = words(command, *arguments)
+        subprocess.run(line, check=True, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
 
     def prepare(request: Request, worker: int) -> Operation:
         prefix, size = request.prefix, request.size
         operations: dict[str, Operation] = {
             "locks": lambda: run("lock", request.name(worker), "--", "true"),
+            "connects": lambda: run("lock", request.name(worker), "--", "true"),
+            "starts": starting(lambda: words("lock", request.new_key(), "--", "echo")),
             "handovers": lambda: run("lock", prefix, "--", "true"),
             "readers": lambda: run("lock", "--shared", prefix, "--", "true"),
             "semaphores": lambda: run("sem", prefix, "--permits", PERMITS, "--", "true"),

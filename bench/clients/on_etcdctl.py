@@ -4,7 +4,7 @@ import subprocess
 from functools import partial
 from itertools import islice
 
-from request import Operation, Prepare, Request
+from request import Operation, Prepare, Request, starting
 
 # A put and a deletion each have a type, a key and a value.
 LINES_PER_HOLD = 6
@@ -12,6 +12,8 @@ LINES_PER_HOLD = 6
 
 def connect(url: str) -> Prepare:
     etcdctl = ["etcdctl", "--endpoints", url.partition("://")[2]]
+    if url.startswith("etcds:"):
+        etcdctl += ["--insecure-transport=false", "--insecure-skip-tls-verify"]
 
     def run(*arguments: str, text: str = "") -> str:
         command = [*etcdctl, *arguments]
@@ -34,8 +36,10 @@ def connect(url: str) -> Prepare:
 
     def prepare(request: Request, worker: int) -> Operation:
         match request.feature:
-            case "locks":
+            case "locks" | "connects":
                 return locks([request.name(worker)])
+            case "starts":
+                return starting(lambda: [*etcdctl, "lock", request.new_key(), "--", "echo"])
             # etcdctl has no read locks.
             case "handovers" | "readers":
                 return locks([request.prefix])

@@ -18,6 +18,13 @@ def connect(url: str) -> Prepare:
             for lock in locks:
                 stack.enter_context(lock)
 
+    def first_lock(path: str) -> None:
+        new = KazooClient(url.partition("://")[2])
+        new.start()
+        hold([new.Lock(path)])
+        new.stop()
+        new.close()
+
     def job(request: Request) -> None:
         path = client.create(f"/{request.new_key()}", b"running")
         client.set(path, b"done", version=0)
@@ -27,6 +34,8 @@ def connect(url: str) -> Prepare:
         client.ensure_path(path)
         # Reusing a lock saves kazoo the creation of its parent znode.
         match request.feature:
+            case "connects":
+                return partial(first_lock, f"{path}/{worker}")
             case "locks":
                 return partial(hold, [client.Lock(f"{path}/{worker}")])
             case "handovers":

@@ -1,5 +1,6 @@
 """One measurement of the matrix."""
 
+import subprocess
 import uuid
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -40,5 +41,20 @@ def entering(block: Callable[[], AbstractContextManager[object, bool | None]]) -
     def operation() -> None:
         with block():
             pass
+
+    return operation
+
+
+def starting(command: Callable[[], list[str]]) -> Operation:
+    """Waits only for the first line of a command, which then ends during the next operation."""
+    running: list[subprocess.Popen[bytes]] = []
+
+    def operation() -> None:
+        process = subprocess.Popen(command(), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+        assert process.stdout is not None
+        with process.stdout as lines:
+            if not lines.readline():
+                raise subprocess.CalledProcessError(process.wait(), process.args)
+        running[:] = [it for it in (*running, process) if it.poll() is None]
 
     return operation

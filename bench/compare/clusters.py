@@ -201,7 +201,7 @@ class CompatibleLockkeeper(Lockkeeper):
 
 
 class Etcd(Cluster):
-    listeners = ("etcd", "peer")
+    listeners: tuple[str, ...] = ("etcd", "peer")
 
     def command(self, server: int) -> list[str]:
         client = f"http://{self.address('etcd', server)}"

@@ -15,6 +15,8 @@ class Feature:
     small: tuple[int, int]
     large: tuple[int, int]
     needs_data: bool = False
+    # Whether our own clients are compared only with reads that a quorum confirms.
+    needs_quorum: bool = False
 
     def sizes(self, seed: int) -> tuple[int, int]:
         source = random.Random(f"{self.key} {seed}")
@@ -28,7 +30,8 @@ FEATURES = [
     Feature("semaphores", "Semaphores", "workers", (5, 6), (60, 80)),
     Feature("sets", "Lock sets", "names", (2, 5), (50, 100)),
     Feature("jobs", "New jobs", "workers", (1, 1), (50, 100)),
-    Feature("replays", "Replays", "bytes", (10, 100), (20_000, 30_000)),
+    Feature("replays", "Replays", "bytes", (10, 100), (20_000, 30_000), needs_quorum=True),
+    Feature("replays", "Reference: replays beside any read", "bytes", (10, 100), (20_000, 30_000)),
     Feature("history", "History", "holds", (30, 80), (800, 1_000), needs_data=True),
     Feature("listings", "Listings", "locks", (200, 1_000), (10_000, 20_000), needs_data=True),
 ]
@@ -54,11 +57,11 @@ def client(program: str, name: str, target: str, features: str) -> Client:
     return Client(program, name, target, frozenset(features.split()))
 
 
-BASIC = "locks handovers readers semaphores jobs replays"
+BASIC = "connects locks handovers readers semaphores jobs replays"
 LIBRARY = f"{BASIC} sets"
 EVERYTHING = f"{LIBRARY} history listings"
 
-COMMAND = client("python", "command", NATIVE, EVERYTHING)
+COMMAND = client("python", "command", NATIVE, f"{EVERYTHING} starts")
 RUST = client("rust", "lockkeeper", NATIVE, EVERYTHING)
 JAVA = client("java", "lockkeeper", NATIVE, BASIC)
 GO = client("etcd", "lockkeeper", NATIVE, LIBRARY)
@@ -68,8 +71,8 @@ ETCD = client("etcd", "etcd", "etcd", EVERYTHING).without("semaphores")
 CURATOR = client("java", "curator", "ZooKeeper", f"{LIBRARY} listings")
 CONSUL = client("consul", "consul", "Consul", "locks semaphores jobs replays listings")
 KAZOO = client("python", "kazoo", "ZooKeeper", LIBRARY)
-ETCD3 = client("typescript", "etcd3", "etcd", "locks jobs replays")
-ETCDCTL = client("python", "etcdctl", "etcd", EVERYTHING).without("semaphores")
+ETCD3 = client("typescript", "etcd3", "etcd", "connects locks jobs replays")
+ETCDCTL = client("python", "etcdctl", "etcd", f"{EVERYTHING} starts").without("semaphores")
 CONSUL_COMMAND = client("python", "consul", "Consul", "semaphores")
 
 # The clients that store each target's listings and histories.
@@ -88,6 +91,8 @@ class Column:
     def alternatives(self, feature: Feature) -> list[Client]:
         """Uses the Go clients for a feature that the column's own alternatives lack."""
         own = [it for it in self.peers if feature.key in it.features]
+        if feature.needs_quorum and self.ours.target == NATIVE:
+            return [it for it in own if it.target == "etcd"] or [ETCD]
         return own or [it for it in (ETCD, CONSUL) if feature.key in it.features]
 
 

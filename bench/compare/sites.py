@@ -4,14 +4,15 @@ from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from statistics import median
 
 import clusters
 import manual
 import matrix
-from clusters import ROOT, BenchError
-from columns import ETCD, FEATURES, Column, Feature
+from clusters import ROOT, BenchError, find, output
+from columns import ETCD, ETCDCTL, FEATURES, Column, Feature
 from faults.network import SERVERS, Network, Packet, ip
 from generators import Generators
 from report import MISSING
@@ -27,14 +28,27 @@ class Row:
     title: str
     feature: Feature
     size: int
-    # Whether the URL has all servers, in the order of their sites, instead of only the local one.
+    # Whether the URL has all servers, starting with the last site, instead of only the local one.
     lists_all: bool = False
+    has_tls: bool = False
+
+    def compared(self, column: Column) -> Column | None:
+        """With TLS, compares only our own clients, and only with etcd's own."""
+        if not self.has_tls:
+            return column
+        peer = ETCDCTL if ETCDCTL in column.peers else ETCD
+        return replace(column, peers=(peer,)) if column.ours.target == NATIVE else None
 
 
-FEATURE = {it.key: it for it in FEATURES}
+FEATURE = {it.key: it for it in reversed(FEATURES)}
+CONNECTS, STARTS = (replace(FEATURE["locks"], key=key) for key in ("connects", "starts"))
 ROWS = [
     Row("Lock", FEATURE["locks"], 1),
     Row("Lock, all servers in the URL", FEATURE["locks"], 1, lists_all=True),
+    Row("Until the command starts", STARTS, 1),
+    Row("First lock", CONNECTS, 1),
+    Row("First lock, all servers in the URL", CONNECTS, 1, lists_all=True),
+    Row("First lock with TLS", CONNECTS, 1, has_tls=True),
     Row("Set of 4 locks", FEATURE["sets"], 4),
     Row("New job", FEATURE["jobs"], 1),
     Row("Replay", FEATURE["replays"], 100),
@@ -72,6 +86,12 @@ class SpreadCluster(clusters.Cluster):
     def address(self, listener: str, server: int) -> str:
         return f"{ip(server)}:{self.ports[listener][server]}"
 
+    def url(self, scheme: str, servers: Sequence[int]) -> str:
+        return f"{scheme}://{','.join(self.address(scheme, it) for it in servers)}"
+
+    def tls_url(self, servers: Sequence[int]) -> str:
+        raise NotImplementedError
+
     def start(self, server: int) -> None:
         self.network.hosts[server].submit(super().start, server).result()
 
@@ -92,14 +112,38 @@ class Lockkeeper(SpreadCluster, clusters.CompatibleLockkeeper):
 
     def command(self, server: int) -> list[str]:
         priority = f"LOCKKEEPER_LEADER_PRIORITY={(10, 5, 0)[server]}"
-        return ["env", "LOCKKEEPER_NETWORK=wan", priority, *super().command(server)]
+        command = [*super().command(server), "--tls", self.certificate]
+        return ["env", "LOCKKEEPER_NETWORK=wan", priority, *command]
+
+    @cached_property
+    def certificate(self) -> str:
+        path = f"{self.directory.name}/cluster.pem"
+        output(self.program, "cert", "new", path)
+        return path
+
+    @cached_property
+    def token(self) -> str:
+        admin = [self.program, "--url", f"unix:{self.data(0)}/admin.sock"]
+        return find(r"(lk1_[\w-]+)", output(*admin, "access", "token", "bench", "write", "bench"))
+
+    def tls_url(self, servers: Sequence[int]) -> str:
+        return self.url("lockkeeper", servers).replace("://", f"://{self.token}@")
 
     def is_leader(self, server: int) -> bool:
         return super().is_leader(server) and server == 0
 
 
 class Etcd(SpreadCluster, clusters.Etcd):
-    pass
+    listeners = (*clusters.Etcd.listeners, "etcds")
+
+    def command(self, server: int) -> list[str]:
+        command = super().command(server)
+        urls = command.index("--listen-client-urls") + 1
+        command[urls] += f",https://{self.address('etcds', server)}"
+        return [*command, "--auto-tls"]
+
+    def tls_url(self, servers: Sequence[int]) -> str:
+        return self.url("etcds", servers)
 
 
 class ZooKeeper(SpreadCluster, clusters.ZooKeeper):
@@ -109,20 +153,23 @@ class ZooKeeper(SpreadCluster, clusters.ZooKeeper):
 
 @dataclass(frozen=True)
 class SiteTarget(Target):
+    cluster: SpreadCluster
     servers: Sequence[int] = ()
+    has_tls: bool = False
 
     def url(self, ports: Sequence[int] = ()) -> str:
-        addresses = (self.cluster.address(self.scheme, it) for it in self.servers)
-        return f"{self.scheme}://{','.join(addresses)}"
+        if self.has_tls:
+            return self.cluster.tls_url(self.servers)
+        return self.cluster.url(self.scheme, self.servers)
 
 
 def with_peers_at_sites(column: Column) -> Column:
-    """Compares our clients with etcd and ZooKeeper, and a replay only with a linearizable read."""
+    """Compares our clients with etcd and ZooKeeper."""
     if column.ours.target != NATIVE:
         return column
 
     on_etcd = [it for it in column.peers if it.target == "etcd"] or [ETCD]
-    on_zookeeper = [it.without("replays") for it in column.peers if it.target == "ZooKeeper"]
+    on_zookeeper = [it for it in column.peers if it.target == "ZooKeeper"]
     return replace(column, peers=(*on_etcd, *on_zookeeper))
 
 
@@ -138,6 +185,14 @@ def protocols_of(program: str, tools: Path) -> dict[str, tuple[SpreadCluster, st
     }
 
 
+def compare(
+    generators: Generators, row: Row, columns: Sequence[Column], run: int
+) -> dict[Column, matrix.Comparison]:
+    originals = {compared: it for it in columns if (compared := row.compared(it))}
+    found = matrix.compare(generators, row.feature, row.size, list(originals), run)
+    return {originals[column]: comparison for column, comparison in found.items()}
+
+
 def measure(
     program: str, tools: Path, cells: tuple[list[Row], list[Column]], runs: int, seconds: int
 ) -> Results:
@@ -148,7 +203,7 @@ def measure(
     columns = [it for it in columns if it.ours.target in protocols]
     spread = list(dict.fromkeys(cluster for cluster, _ in protocols.values()))
 
-    def targets(sites: str) -> dict[str, Target]:
+    def targets(sites: str, has_tls: bool) -> dict[str, Target]:
         return {
             name: SiteTarget(
                 cluster,
@@ -157,6 +212,7 @@ def measure(
                 seconds=seconds,
                 tools=tools,
                 servers=[cluster.servers[site] for site in sites],
+                has_tls=has_tls,
             )
             for name, (cluster, scheme) in protocols.items()
         }
@@ -169,12 +225,13 @@ def measure(
 
         for run, site in ((run, site) for run in range(runs) for site in SITES):
             geography.client_site = site
-            with Generators(targets(site), run) as local, Generators(targets(SITES), run) as full:
-                for row in rows:
-                    generators = full if row.lists_all else local
-                    compared = matrix.compare(generators, row.feature, row.size, columns, run)
-                    for column, comparison in compared.items():
-                        results[row, column, site].append(comparison)
+            for lists_all, has_tls in dict.fromkeys((it.lists_all, it.has_tls) for it in rows):
+                listed = SITES[::-1] if lists_all else site
+                with Generators(targets(listed, has_tls), run) as generators:
+                    for row in rows:
+                        if (row.lists_all, row.has_tls) == (lists_all, has_tls):
+                            for column, it in compare(generators, row, columns, run).items():
+                                results[row, column, site].append(it)
 
             for cluster in spread:
                 if cluster.wait_for_leader() != cluster.servers[SITES[0]]:
@@ -193,7 +250,8 @@ def cell(by_site: Sequence[Sequence[matrix.Comparison]]) -> str:
 
 
 def table(results: Results) -> str:
-    rows, columns = (list(dict.fromkeys(it)) for it in list(zip(*results, strict=True))[:2])
+    rows = [it for it in ROWS if any(row == it for row, _, _ in results)]
+    columns = list(dict.fromkeys(column for _, column, _ in results))
     lines = [
         [row.title, *(cell([results.get((row, it, site), []) for site in SITES]) for it in columns)]
         for row in rows

@@ -34,3 +34,10 @@ def test_cell_has_the_ratio_and_the_time_of_each_site():
         for site, it in zip(sites.SITES, (40, 20, 5), strict=True)
     }
     assert "| Lock | **4.0 / 2.0 / 0.5**<br>25 / 50 / 200 ms<br>2 |" in sites.table(results)
+
+
+def test_tls_row_compares_our_clients_with_one_that_has_tls():
+    [row] = (it for it in sites.ROWS if it.has_tls)
+    compared = [it for it in map(row.compared, COLUMNS) if it]
+    assert {it.ours.target for it in compared} == {NATIVE}
+    assert {it.name for column in compared for it in column.peers} == {"etcd", "etcdctl"}

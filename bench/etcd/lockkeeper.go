@@ -12,9 +12,14 @@ import (
 func serveLockkeeper(url string) {
 	client := driver.Must(lockkeeper.Connect(url))
 	defer client.Close()
+	nothing := func(context.Context, *lockkeeper.Lease) error { return nil }
 	lock := func(name string, options ...lockkeeper.LockOption) driver.Operation {
-		work := func(context.Context, *lockkeeper.Lease) error { return nil }
-		return func() error { return client.WithLock(ctx, name, work, options...) }
+		return func() error { return client.WithLock(ctx, name, nothing, options...) }
+	}
+	firstLock := func(name string) error {
+		client := driver.Must(lockkeeper.Connect(url))
+		defer client.Close()
+		return client.WithLock(ctx, name, nothing)
 	}
 	once := func(key, result string) error {
 		work := func(context.Context, *lockkeeper.Lease) (string, error) { return result, nil }
@@ -25,6 +30,7 @@ func serveLockkeeper(url string) {
 		names, result := r.Names(), r.Result()
 		idle := func(context.Context, map[string]*lockkeeper.Lease) error { return nil }
 		return map[string]driver.Operation{
+			"connects":   func() error { return firstLock(r.Name(worker)) },
 			"locks":      lock(r.Name(worker)),
 			"handovers":  lock(r.Prefix),
 			"readers":    lock(r.Prefix, lockkeeper.Shared()),

@@ -3,9 +3,11 @@ package main
 import (
 	"context"
 	"crypto/rand"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"strconv"
+	"strings"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
@@ -17,16 +19,29 @@ import (
 
 // recipes is the matrix generator for etcd's Go client.
 type recipes struct {
+	url    string
 	client *clientv3.Client
 	// Mutexes that share a session do not exclude each other, so each worker has its own.
 	sessions []*concurrency.Session
 }
 
 func serveRecipes(url string) {
-	config := clientv3.Config{Endpoints: driver.Hosts(url), Logger: zap.NewNop()}
-	e := &recipes{client: driver.Must(clientv3.New(config))}
-	defer e.client.Close()
+	e := connectRecipes(url)
+	defer e.close()
 	driver.Serve(e.prepare, e.fill)
+}
+
+func connectRecipes(url string) *recipes {
+	config := clientv3.Config{Endpoints: driver.Hosts(url), Logger: zap.NewNop()}
+	if strings.HasPrefix(url, "etcds:") {
+		// The benchmark's servers sign their own certificates.
+		config.TLS = &tls.Config{InsecureSkipVerify: true}
+	}
+	return &recipes{url: url, client: driver.Must(clientv3.New(config))}
+}
+
+func (e *recipes) close() {
+	defer e.client.Close()
 	for _, session := range e.sessions {
 		driver.Check(session.Close())
 	}
@@ -41,6 +56,12 @@ func (e *recipes) session(worker int) *concurrency.Session {
 
 func (e *recipes) prepare(r driver.Request, worker int) driver.Operation {
 	switch r.Feature {
+	case "connects":
+		return func() error {
+			fresh := connectRecipes(e.url)
+			defer fresh.close()
+			return fresh.locks(0, r.Name(worker))()
+		}
 	case "locks":
 		return e.locks(worker, r.Name(worker))
 	case "handovers":

@@ -5,6 +5,7 @@ import { createInterface } from "node:readline";
 
 const PERMITS = 4;
 const idle = () => {};
+const closing = (client, work) => work(client).finally(() => client.close());
 
 const CLIENTS = {
   async lockkeeper(url) {
@@ -14,6 +15,7 @@ const CLIENTS = {
       const names = Array.from({ length: size }, (_, number) => `${prefix}/${number}`);
       const result = "x".repeat(size);
       return {
+        connects: () => closing(connect(url), (it) => it.lock(`${prefix}/${worker}`, idle)),
         locks: () => client.lock(`${prefix}/${worker}`, idle),
         handovers: () => client.lock(prefix, idle),
         readers: () => client.lock(prefix, { mode: "shared" }, idle),
@@ -28,7 +30,8 @@ const CLIENTS = {
 
   async etcd3(url) {
     const { Etcd3 } = await import("etcd3");
-    const client = new Etcd3({ hosts: url.split("://")[1].split(",") });
+    const connect = () => new Etcd3({ hosts: url.split("://")[1].split(",") });
+    const client = connect();
     const putIf = async (key, value, revision) => {
       const put = client.put(key).value(value);
       const response = await client.if(key, "Mod", "==", revision).then(put).commit();
@@ -39,6 +42,7 @@ const CLIENTS = {
     const prepare = async ({ feature, size, prefix }, worker) => {
       if (feature === "replays") await client.put(prefix).value("x".repeat(size));
       return {
+        connects: () => closing(connect(), (it) => it.lock(`${prefix}/${worker}`).do(idle)),
         locks: () => client.lock(`${prefix}/${worker}`).do(idle),
         jobs: () => job(`${prefix}/${crypto.randomUUID()}`),
         replays: () => client.get(prefix).string(),

@@ -18,6 +18,7 @@ const LOCKS_PER_CLIENT: usize = 5_000;
 static JOBS: AtomicU64 = AtomicU64::new(0);
 
 struct Request {
+    url: String,
     feature: String,
     size: usize,
     prefix: String,
@@ -34,10 +35,10 @@ fn main() -> Result<()> {
         let [command, feature, workers, size, prefix, seconds] = words[..] else {
             bail!("invalid request: {line}");
         };
-        let request =
-            Request { feature: feature.into(), size: size.parse()?, prefix: prefix.into() };
+        let (feature, prefix) = (feature.into(), prefix.into());
+        let request = Request { url: url.clone(), feature, size: size.parse()?, prefix };
         if command == "fill" {
-            held.extend(runtime.block_on(request.fill(&url))?);
+            held.extend(runtime.block_on(request.fill())?);
             writeln!(io::stdout())?;
         } else {
             let duration = Duration::from_secs_f64(seconds.parse()?);
@@ -69,6 +70,12 @@ impl Request {
 
     async fn operate(&self, client: &Client, worker: usize) -> Result<()> {
         let lock = match &*self.feature {
+            "connects" => {
+                let client = Client::connect(&self.url).await?;
+                client.lock(self.name(worker)).acquire().await?.release().await?;
+                client.close().await;
+                return Ok(());
+            }
             "locks" => client.lock(self.name(worker)),
             "handovers" => client.lock(&self.prefix),
             "readers" => client.lock(&self.prefix).shared(),
@@ -110,10 +117,10 @@ impl Request {
     }
 
     /// Returns the locks that must stay held.
-    async fn fill(&self, url: &str) -> Result<Vec<Guard>> {
+    async fn fill(&self) -> Result<Vec<Guard>> {
         let mut held = Vec::new();
         for names in self.names().chunks(LOCKS_PER_CLIENT) {
-            let client = Client::connect(url).await?;
+            let client = Client::connect(&self.url).await?;
             if self.feature == "listings" {
                 held.extend(client.lock_all(names).acquire().await?);
                 continue;

@@ -17,9 +17,11 @@ final class CuratorClient implements Client {
     private static final byte[] RUNNING = "running".getBytes(StandardCharsets.UTF_8);
     private static final byte[] DONE = "done".getBytes(StandardCharsets.UTF_8);
 
+    private final String url;
     private final CuratorFramework client;
 
     CuratorClient(String url) {
+        this.url = url;
         client = CuratorFrameworkFactory.newClient(url.split("://")[1], new RetryOneTime(100));
         client.start();
     }
@@ -31,6 +33,11 @@ final class CuratorClient implements Client {
             store(path, request.feature().equals("replays") ? request.size() : 0);
         }
         return switch (request.feature()) {
+            case "connects" -> () -> {
+                try (CuratorFramework fresh = new CuratorClient(url).client) {
+                    holding(new InterProcessMutex(fresh, "/" + request.name(worker))).run();
+                }
+            };
             case "locks" -> holding(new InterProcessMutex(client, "/" + request.name(worker)));
             case "handovers" -> holding(new InterProcessMutex(client, path));
             case "readers" -> holding(new InterProcessReadWriteLock(client, path).readLock());

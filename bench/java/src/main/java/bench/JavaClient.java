@@ -9,9 +9,11 @@ final class JavaClient implements Client {
     /** A backend requires a retention. */
     private static final Duration KEEP = Duration.ofHours(1);
 
+    private final String url;
     private final Lockkeeper client;
 
     JavaClient(String url) throws InterruptedException {
+        this.url = url;
         client = Lockkeeper.connect(url);
     }
 
@@ -19,6 +21,11 @@ final class JavaClient implements Client {
     public Operation prepare(Request request, int worker) {
         LockRequest lock = client.lock(request.prefix());
         return switch (request.feature()) {
+            case "connects" -> () -> {
+                try (Lockkeeper fresh = Lockkeeper.connect(url)) {
+                    holding(fresh.lock(request.name(worker))).run();
+                }
+            };
             case "locks" -> holding(client.lock(request.name(worker)));
             case "handovers" -> holding(lock);
             case "readers" -> holding(lock.shared());
