@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lockkeeper_core::{Command, EndReason, Event, Opening, Reply, SessionId, StateMachine};
+use lockkeeper_core::{Command, EndReason, Event, Reply, SessionId, StateMachine};
 use tokio::sync::oneshot;
 
 use crate::raft::applier::ApplyHooks;
@@ -110,18 +110,9 @@ impl Replica {
             }
             if let Some(((sink, id), reply)) = request {
                 let inner = decoded.command.inner();
-                if let (
-                    Command::OpenSession { session, .. }
-                    | Command::ResumeSession { session, .. }
-                    | Command::MoveSession { session, .. },
-                    Reply::Done,
-                )
-                | (
-                    Command::OpenAndRequest { opening: Opening { session, .. }, .. },
-                    Reply::Opened { .. },
-                ) = (inner.as_ref().unwrap_or(&decoded.command), &reply)
-                {
-                    subscribers.attach(*session, sink);
+                let command = inner.as_ref().unwrap_or(&decoded.command);
+                if let Some(session) = session_bound_by(command, &reply) {
+                    subscribers.attach(session, sink);
                 }
                 sink.reply(id, Ok(&reply), state, state.stamp());
                 flushes.add(sink);
@@ -249,6 +240,20 @@ impl Replica {
             (count, items) = (count + 1, items + own);
         }
         (count, items)
+    }
+}
+
+/// Returns the session whose events the command's connection receives from now on.
+const fn session_bound_by(command: &Command<'_>, reply: &Reply) -> Option<SessionId> {
+    match (command, reply) {
+        (
+            Command::OpenSession { session, .. }
+            | Command::ResumeSession { session, .. }
+            | Command::MoveSession { session, .. },
+            Reply::Done,
+        ) => Some(*session),
+        (Command::OpenAndRequest { opening, .. }, Reply::Opened { .. }) => Some(opening.session),
+        _ => None,
     }
 }
 

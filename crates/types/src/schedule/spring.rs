@@ -1,4 +1,4 @@
-//! Evaluates the expressions that the Spring starter stores when crontab syntax cannot express them.
+//! Evaluates the expressions that the Spring starter stores when they have no crontab form.
 //!
 //! Only the application runs such a job. Other hosts need its times for the bounds of a pause. The
 //! test vectors are also checked against Spring's `CronExpression`.

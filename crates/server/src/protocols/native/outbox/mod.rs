@@ -101,6 +101,17 @@ pub(super) enum Target {
     Cluster,
 }
 
+impl Target {
+    const fn session(&self) -> Option<SessionId> {
+        match self {
+            Self::Open(session, _) | Self::Session(session) | Self::Close(session) => {
+                Some(*session)
+            }
+            Self::Lock(_) | Self::Cluster => None,
+        }
+    }
+}
+
 impl Outbox {
     /// Returns the client's authentication state.
     pub(super) fn caller(&self) -> &Arc<Caller> {
@@ -307,14 +318,8 @@ impl Outbox {
             }
             Ok(Reply::Refused(refusal)) => {
                 let opens = matches!(target, Some(Target::Open(..)));
-                let session = match target {
-                    Some(
-                        Target::Open(session, _)
-                        | Target::Session(session)
-                        | Target::Close(session),
-                    ) => Some(*session),
-                    _ => own.session.map(|bound| bound.session),
-                };
+                let bound = own.session.map(|bound| bound.session);
+                let session = target.and_then(Target::session).or(bound);
                 let subject = Subject { session, lock, number: id };
                 let mut refused = error::refused(refusal, subject, state, now);
                 if let Refusal::NotAllowed { right } = refusal {
