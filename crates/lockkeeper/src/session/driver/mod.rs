@@ -466,11 +466,11 @@ impl Driver {
     }
 }
 
-/// Builds the error for a server that is reachable but has not opened the session.
+/// Builds the error for a server that is reachable but has not confirmed the session.
 fn not_opened(server: &Server) -> Error {
     let message = format!(
-        "{server} is reachable but has not opened a session; a majority of the servers must be \
-         available"
+        "{server} is reachable but has not confirmed a new session; a majority of the servers must \
+         be available"
     );
     Error::Unavailable { message }
 }
