@@ -38,7 +38,11 @@ pub fn check(history: &History) -> Vec<Violation> {
         let grants = grants_of(acquires);
         let hidden = hidden.get(lock).copied();
         for view in &views {
-            check_moment(view, &grants, hidden, &mut violations);
+            let may_be_unobserved = || {
+                hidden.is_some_and(|since| since <= view.completed_at)
+                    || timeline.overlaps_opening(lock, view.requested_at, view.completed_at)
+            };
+            check_moment(view, &grants, may_be_unobserved, &mut violations);
         }
         check_stale(acquires, &views, &grants, &mut violations);
         check_order(acquires, &views, &mut violations);
@@ -71,7 +75,7 @@ fn grants_of(acquires: &[&Acquire<'_>]) -> BTreeMap<Token, Grant> {
 fn check_moment(
     view: &View<'_>,
     grants: &BTreeMap<Token, Grant>,
-    unobserved_since: Option<Nanos>,
+    may_be_unobserved: impl Fn() -> bool,
     violations: &mut Violations,
 ) {
     if !view.holders.is_sorted_by(|a, b| a < b) {
@@ -81,7 +85,7 @@ fn check_moment(
     for &token in view.holders {
         let Some(grant) = grants.get(&token) else {
             // A client may have been granted this token without receiving the response.
-            if unobserved_since.is_none_or(|since| since > view.completed_at) {
+            if !may_be_unobserved() {
                 violations.add(|| {
                     format!("{}; token {token} was not granted to any client", describe(view))
                 });
@@ -254,6 +258,21 @@ mod tests {
         // Valid if a client may have been granted the token without receiving the response.
         builder.request((0, 3), "a", Exclusive, 4 * S).give_up(3, 5 * S, GiveUp::Unknown);
         assert_eq!(check(&builder.done()), []);
+    }
+
+    #[test]
+    fn abandoned_grant_may_be_read_only_during_the_first_attempt_of_a_client() {
+        let violations_of_read_at = |at| {
+            let mut builder = HistoryBuilder::new(1);
+            builder.hold((0, 1), "a", Exclusive, 10, S..4 * S);
+            builder.hold((0, 2), "a", Exclusive, 12, 6 * S..8 * S);
+            check(&builder.view("a", at, &[9]).done()).len()
+        };
+
+        assert_eq!(violations_of_read_at(S * 3 / 4), 0);
+        for at in [S / 4, 2 * S, 5 * S + S * 3 / 4] {
+            assert_ne!(violations_of_read_at(at), 0, "{at}");
+        }
     }
 
     #[test]

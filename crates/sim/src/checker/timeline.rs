@@ -229,6 +229,18 @@ impl<'a> Timeline<'a> {
         since
     }
 
+    /// Returns whether a read of `lock` overlaps the first attempt of a client. If that attempt's
+    /// combined open has no response, the client ends that session before it asks again, so the
+    /// attempt may hold the lock under another token until its outcome.
+    pub(super) fn overlaps_opening(&self, lock: &str, from: Nanos, until: Nanos) -> bool {
+        let mut clients = BTreeSet::new();
+        self.acquires.iter().filter(|acquire| clients.insert(acquire.client)).any(|first| {
+            first.lock == lock
+                && first.requested_at <= until
+                && first.answered_at().is_some_and(|at| at >= from)
+        })
+    }
+
     /// Returns the clients that requested a lock without opening a session.
     pub(super) fn unopened(&self) -> BTreeSet<ClientId> {
         let is_unknown = |acquire: &&Acquire<'_>| !self.clients.contains_key(&acquire.client);
@@ -329,6 +341,12 @@ impl<'a> Acquire<'a> {
         let held = self.held.map(|(at, _)| at);
         let gave_up = self.gave_up.map(|(at, _)| at);
         [self.queued, held, gave_up, self.ended].into_iter().flatten().min()
+    }
+
+    /// Returns when the client received the first response to this attempt.
+    fn answered_at(&self) -> Option<Nanos> {
+        let refused = self.gave_up.filter(|(_, why)| *why == GiveUp::Refused).map(|(at, _)| at);
+        [self.queued, self.held.map(|(at, _)| at), refused].into_iter().flatten().min()
     }
 
     /// Returns whether the lock may have been granted without the client receiving the response.
