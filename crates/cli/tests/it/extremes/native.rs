@@ -100,6 +100,7 @@ pub(super) fn scripts() -> Vec<Script> {
         ("end_session", with_secret()),
     ];
     let alone = [
+        ("replay", permits.clone()),
         ("list_locks", json!({})),
         ("list_sessions", json!({})),
         ("list_onces", json!({})),
