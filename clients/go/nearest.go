@@ -19,18 +19,21 @@ func (t *transport) preferNearest(r *response) {
 		return
 	}
 
-	go func() {
-		index := nearest(from.target.addresses, connectTime)
-		for _, l := range []*lane{&t.calls, &t.renewals} {
-			if current := l.Load(); index > 0 && current.turn == 0 {
-				t.move(l, current, newServer(from.target, index))
-			}
-		}
-	}()
+	go t.moveToNearest(from, connectTime)
 }
 
+// moveToNearest moves only the calls. Renewals start with the address that the calls use.
+func (t *transport) moveToNearest(from *server, measure measurement) {
+	if index := nearest(from.target.addresses, measure); index > 0 {
+		t.move(&t.calls, from, newServer(from.target, index))
+	}
+}
+
+// measurement returns how long a connection to an address takes.
+type measurement func(ctx context.Context, address string) time.Duration
+
 // nearest returns the index of the nearest address, or 0 unless the first address is distant.
-func nearest(addresses []string, measure func(context.Context, string) time.Duration) int {
+func nearest(addresses []string, measure measurement) int {
 	ctx, cancel := context.WithTimeout(context.Background(), surveyTimeout)
 	defer cancel()
 	type sample struct {

@@ -29,3 +29,24 @@ func TestClientLeavesOnlyADistantFirstAddress(t *testing.T) {
 		})
 	}
 }
+
+func TestNewClientMovesItsCallsAndRenewalsToTheNearestAddress(t *testing.T) {
+	client, err := ConnectLazy("lockkeeper://127.0.0.1:1,127.0.0.1:2")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer client.Close()
+	transport := client.transport
+	measure := func(ctx context.Context, address string) time.Duration {
+		took := map[string]time.Duration{"127.0.0.1:1": 80 * time.Millisecond}[address]
+		sleep(ctx, took)
+		return took
+	}
+
+	synctest.Test(t, func(*testing.T) { transport.moveToNearest(transport.calls.Load(), measure) })
+	for _, s := range []*server{transport.calls.Load(), transport.renewalServer()} {
+		if s.address != "127.0.0.1:2" {
+			t.Errorf("the client uses %s", s.address)
+		}
+	}
+}
