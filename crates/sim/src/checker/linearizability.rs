@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 
-use lockkeeper_core::{Mode, Token};
+use lockkeeper_core::{Event, Mode, Token};
 
 use crate::checker::Violation;
 use crate::checker::durability::{GrantTimes, View};
@@ -38,9 +38,10 @@ pub fn check(history: &History) -> Vec<Violation> {
         let grants = grants_of(acquires);
         let hidden = hidden.get(lock).copied();
         for view in &views {
-            let may_be_unobserved = || {
+            let may_be_unobserved = |token| {
                 hidden.is_some_and(|since| since <= view.completed_at)
-                    || timeline.overlaps_opening(lock, view.requested_at, view.completed_at)
+                    || (timeline.overlaps_opening(lock, view.requested_at, view.completed_at)
+                        && is_logged(history, token))
             };
             check_moment(view, &grants, may_be_unobserved, &mut violations);
         }
@@ -48,6 +49,10 @@ pub fn check(history: &History) -> Vec<Violation> {
         check_order(acquires, &views, &mut violations);
     }
     violations.into_vec()
+}
+
+fn is_logged(history: &History, wanted: Token) -> bool {
+    history.log.iter().any(|it| matches!(it.event, Event::Granted { token, .. } if token == wanted))
 }
 
 /// What the clients observed about the grant of one fencing token.
@@ -75,7 +80,7 @@ fn grants_of(acquires: &[&Acquire<'_>]) -> BTreeMap<Token, Grant> {
 fn check_moment(
     view: &View<'_>,
     grants: &BTreeMap<Token, Grant>,
-    may_be_unobserved: impl Fn() -> bool,
+    may_be_unobserved: impl Fn(Token) -> bool,
     violations: &mut Violations,
 ) {
     if !view.holders.is_sorted_by(|a, b| a < b) {
@@ -85,7 +90,7 @@ fn check_moment(
     for &token in view.holders {
         let Some(grant) = grants.get(&token) else {
             // A client may have been granted this token without receiving the response.
-            if !may_be_unobserved() {
+            if !may_be_unobserved(token) {
                 violations.add(|| {
                     format!("{}; token {token} was not granted to any client", describe(view))
                 });
@@ -266,6 +271,7 @@ mod tests {
             let mut builder = HistoryBuilder::new(1);
             builder.hold((0, 1), "a", Exclusive, 10, S..4 * S);
             builder.hold((0, 2), "a", Exclusive, 12, 6 * S..8 * S);
+            builder.granted(1, "a", 7, 1, 9, Exclusive);
             check(&builder.view("a", at, &[9]).done()).len()
         };
 
