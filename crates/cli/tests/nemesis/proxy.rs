@@ -257,9 +257,11 @@ impl Conditions {
     }
 
     fn exempts(&self, chunk: &[u8]) -> bool {
+        // Only a handle in the body has a quote. Every response has the start of one in a header.
+        let handle = || format!("\"{}", lockkeeper_api::detached::HANDLE_PREFIX);
         *self.link.borrow() == Link::OnlyHandles
             && self.is_response
-            && String::from_utf8_lossy(chunk).contains(lockkeeper_api::detached::HANDLE_PREFIX)
+            && String::from_utf8_lossy(chunk).contains(&handle())
     }
 
     fn holds_back(&mut self, chunk: &[u8]) -> bool {
